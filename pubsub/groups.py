@@ -527,10 +527,14 @@ def _start_floor(apply: Apply, group: str, pattern: str, start: Any) -> int | Re
 
 def _floor_before(apply: Apply, group: str, pattern: str, revision: int) -> int:
     """Return the floor of a group that wants whatever is retained from `revision` on."""
-    if apply.version >= losses.STARTS_BEFORE_GAPS_SINCE:
-        return revision - 1
+    if apply.version < losses.STARTS_BEFORE_GAPS_SINCE:
+        return _released_floor_before(apply, group, pattern, revision)
+    return revision - 1
+
+
+def _released_floor_before(apply: Apply, group: str, pattern: str, revision: int) -> int:
+    """In older entry versions, a group could not start before a gap that retention had left."""
     first = _first_intact_revision(apply, pattern, revision)
-    # Older nodes apply this entry too, and they accept no start before the gap.
     if first > revision and validate_topic(pattern) is not None:  # it matches several topics
         apply.warn(
             "a group may have skipped retained events, because the upgrade is not"

@@ -105,12 +105,7 @@ class LoopGuard:
         """Count an operation's events for each key that they change, and then for its handler."""
         apply = self._apply
         for key in _changed_keys(packed):
-            if apply.version < chains.SINCE:
-                problem = released_loops.count(apply, key, ancestors)
-            else:
-                lineage = [each for each in ancestors if each.key == key]
-                problem = self._count(_SAME_KEY, lineage)
-            if problem:
+            if problem := self._count_key(key, ancestors):
                 return problem
         source = sources.in_meta(apply.meta)
         if not self._chain.has_raised_limit(source):
@@ -118,6 +113,11 @@ class LoopGuard:
         # A hook that runs in jobs has two events for each hop.
         by_hops = {each.hops: each for each in ancestors if each.source == source}
         return self._count(_SAME_HANDLER, list(by_hops.values()))
+
+    def _count_key(self, key: str, ancestors: list[Ancestor]) -> Rejection | None:
+        if self._apply.version < chains.SINCE:
+            return released_loops.count(self._apply, key, ancestors)
+        return self._count(_SAME_KEY, [each for each in ancestors if each.key == key])
 
     def _count(self, rule: _Rule, lineage: list[Ancestor]) -> Rejection | None:
         """Add the current write to the loop of its lineage, or reject it.

@@ -86,11 +86,11 @@ def checkpoint(
             key_rates.record(apply, group, member, debts)
         if records:
             attempt_log.record(apply, handler, records)
-        if apply.version >= failed_changes.SINCE and (changes or outcome.dead_letters):
+        if changes or outcome.dead_letters:
             dead = [dead_letter.revision for dead_letter in outcome.dead_letters]
             codes = RETRIED if orders is None else (*RETRIED, *capacity.CODES)
             failed_changes.record(apply, group, dead, _completed(changes, outcome.refused, codes))
-        if folds and apply.version >= folded_rows.SINCE:
+        if folds:
             folded_rows.prune(apply, group)
         node = member.rpartition("/")[0] or None  # a member is named NODE/BOOT_ID
         failed = [(dead_letter, DEAD_LETTER) for dead_letter in outcome.dead_letters]

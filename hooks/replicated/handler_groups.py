@@ -160,9 +160,10 @@ def _check_webhook_group(
 ) -> Rejection | None:
     """Refuse a definition from a node that has not applied a webhook's deletion or change yet. It
     would recreate the group of a deleted webhook, or change that of its successor."""
+    if apply.version < _WEBHOOK_GROUPS_CHECKED_SINCE:
+        return None
     name = handler_of(group) if isinstance(group, str) else None
-    is_checked = apply.version >= _WEBHOOK_GROUPS_CHECKED_SINCE
-    if not (is_checked and name and name.startswith(WEBHOOK_PREFIX)):
+    if not (name and name.startswith(WEBHOOK_PREFIX)):
         return None
     packed = apply.connection.execute("SELECT policy FROM hooks WHERE name = ?", (name,)).get
     if packed is None:

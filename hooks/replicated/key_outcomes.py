@@ -190,8 +190,9 @@ def skip(apply: Apply, group: Any, revision: Any) -> int | Rejection:
 
 def _move(apply: Apply, group: Any, move: Callable[[], int | Rejection]) -> int | Rejection:
     """Move a group. A hook on keys then misses or repeats changes, so it is reported."""
-    is_checked = apply.version >= key_feeds.EXACT_SINCE and isinstance(group, str)
-    feed = key_feeds.find(apply.connection, group) if is_checked else None
+    if apply.version < key_feeds.EXACT_SINCE:
+        return move()
+    feed = key_feeds.find(apply.connection, group) if isinstance(group, str) else None
     if feed is not None and feed.has_reset:
         return malformed(
             "a hook with on_reset cannot skip or repeat changes: use"

@@ -48,33 +48,44 @@ from tremula.groups.assignment import Partition
 
 def restart(apply: Apply, feed: Feed) -> None:
     """Begin a pass. Without `on_reset`, a later pass leaves a report or a warning."""
-    connection = apply.connection
-    feed = feed.with_new_pass(apply.revision)
-    if apply.version >= EXACT_SINCE:
-        reason = None
-        if feed.lacks_reset:
-            apply.warn(NO_RESET_WARNING, handler=handler_of(feed.group))
-        if apply.version >= RESYNC_REPORTS_SINCE and feed.pass_number > 1 and not feed.has_reset:
-            kept = resync_reason(connection, feed) if feed.reads_old else None
-            reason = kept or RESYNCED_WITHOUT_RESET
-        _keep_only_removals(connection, feed)
-        owned = [each for each in load_partitions(connection, feed.group_id) if each.owner]
-        feed = feed._replace(
-            checked_revision=apply.revision,
-            clean_revision=apply.revision,
-            fence_token=max((each.token for each in owned), default=None),
-            is_resetting=feed.has_reset,
-            needs_resync=reason,
-            round_ends=msgpack.packb([]),
-            round_size=0,
-            round_ms=apply.elapsed_ms,  # until the first round, this tells when the pass began
-        )
-        if feed.has_reset:
-            failing_keys.hold_reset(apply, feed)
-    key_feeds.store(connection, feed)
+    feed = _start_clean(apply, feed.with_new_pass(apply.revision))
+    key_feeds.store(apply.connection, feed)
     apply.wakeups.leader_work += 1
     if feed.fence_token is not None:
         fence(apply, feed)
+
+
+def _start_clean(apply: Apply, feed: Feed) -> Feed:
+    """Drop what earlier passes have left, and return the feed for a start from scratch."""
+    if apply.version < EXACT_SINCE:
+        return feed
+    connection = apply.connection
+    if feed.lacks_reset:
+        apply.warn(NO_RESET_WARNING, handler=handler_of(feed.group))
+    reason = _report_after_restart(apply, feed)
+    _keep_only_removals(connection, feed)
+    owned = [each for each in load_partitions(connection, feed.group_id) if each.owner]
+    feed = feed._replace(
+        checked_revision=apply.revision,
+        clean_revision=apply.revision,
+        fence_token=max((each.token for each in owned), default=None),
+        is_resetting=feed.has_reset,
+        needs_resync=reason,
+        round_ends=msgpack.packb([]),
+        round_size=0,
+        round_ms=apply.elapsed_ms,  # until the first round, this tells when the pass began
+    )
+    if feed.has_reset:
+        failing_keys.hold_reset(apply, feed)
+    return feed
+
+
+def _report_after_restart(apply: Apply, feed: Feed) -> str | None:
+    """Return why a hook's results may be wrong in spite of its new pass, or None."""
+    if apply.version < RESYNC_REPORTS_SINCE or feed.pass_number <= 1 or feed.has_reset:
+        return None
+    kept = resync_reason(apply.connection, feed) if feed.reads_old else None
+    return kept or RESYNCED_WITHOUT_RESET
 
 
 def _keep_only_removals(connection: apsw.Connection, feed: Feed) -> None:
@@ -183,15 +194,15 @@ def follow_policy(apply: Apply, group_names: Iterable[str]) -> None:
             if key_feeds.find(connection, name) is not None:
                 key_feeds.delete(connection, group.id)
         elif group.pattern == KEY_CHANGED and _is_in_use(connection, name):
-            if apply.version >= EXACT_SINCE:
-                _follow(apply, group, policy)
-            else:
-                _follow_in_older_entry(apply, group, prefix)
+            _follow(apply, group, policy)
             apply.fed_prefixes = tuple({*apply.fed_prefixes, prefix})
 
 
 def _follow(apply: Apply, group: Group, policy: Mapping[str, Any]) -> None:
     """Create or update a group's feed. A new prefix starts a pass, and a new filter is reported."""
+    if apply.version < EXACT_SINCE:
+        _released_follow(apply, group, policy["keys"])
+        return
     connection = apply.connection
     pending = inheritance.sources(connection, group, pending_only=True)
     if any(key_feeds.find(connection, each.name) for each in pending):
@@ -224,7 +235,8 @@ def _is_in_pass(connection: apsw.Connection, feed: Feed) -> bool:
     return feed.next_key is not None or not key_feeds.is_round_finished(connection, feed)
 
 
-def _follow_in_older_entry(apply: Apply, group: Group, prefix: str) -> None:
+def _released_follow(apply: Apply, group: Group, prefix: str) -> None:
+    """Before entry version 14, a feed followed only the prefix of its policy."""
     feed = key_feeds.find(apply.connection, group.name) or _inherit(apply, group)
     if feed is None or feed.prefix != prefix:
         apply.connection.execute("DELETE FROM held_keys WHERE group_id = ?", (group.id,))

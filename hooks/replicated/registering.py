@@ -18,8 +18,7 @@ their positions and dead letters remain until the handler returns or is forgotte
 Operations are deterministic and never raise on bad input.
 
 Webhooks that were created through the API are registered in the same table, but no node defines
-them. Most run *on demand*, only while they have events. All other handlers are *resident*. The
-checks of `apply.version` let the Raft entries of older releases apply as they did then.
+them. Most run *on demand*, only while they have events. All other handlers are *resident*.
 """
 
 from collections.abc import Iterable
@@ -84,10 +83,8 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
     if isinstance(reported, Rejection):
         return reported
     connection = apply.connection
-    if apply.version >= WEBHOOKS_SINCE:
-        reported = [item for item in reported if not _is_deleted(connection, item)]
-    if apply.version >= worker_hooks.SINCE:
-        reported = worker_hooks.pass_to_node(connection, reported)
+    reported = [item for item in reported if not _is_deleted(apply, item)]
+    reported = worker_hooks.pass_to_node(apply, reported)
     before: list[Any] = connection.execute(
         "SELECT name, policy, problem FROM hook_nodes WHERE node = ? ORDER BY name", (node,)
     ).fetchall()
@@ -178,13 +175,16 @@ def register_handler(
     `owner` is the principal of its workers.
     """
     name, version, verdict, reason = _register_policy(apply, node, item, own_groups, is_rollback)
-    if apply.version >= deploys.SINCE and item.policy and not item.problem and verdict != KEPT:
+    result = [name, version, verdict, reason]
+    if apply.version < deploys.SINCE:
+        return result
+    if item.policy and not item.problem and verdict != KEPT:
         if is_rollback:
             _take_over(apply, name, deploys.successors(apply.connection, item.policy))
         _take_over(apply, name, deploys.predecessors(apply.connection, item.policy, owner))
         if verdict == REGISTERED and item.policy["type"] != WEBHOOK_TYPE:
             deploys.warn_of_duplicates(apply, item.policy)
-    return [name, version, verdict, reason]
+    return result
 
 
 def _register_reported(
@@ -209,10 +209,11 @@ def _register_reported(
 
 def _review(apply: Apply, node: str, names: Iterable[str]) -> None:
     """Undo the deploys that no node declares any more."""
-    if apply.version >= deploys.SINCE:
-        for name in names:
-            _fall_back(apply, node, name)
-        deploys.review_renames(apply)
+    if apply.version < deploys.SINCE:
+        return
+    for name in names:
+        _fall_back(apply, node, name)
+    deploys.review_renames(apply)
 
 
 def _fall_back(apply: Apply, node: str, name: str) -> str | None:
@@ -254,15 +255,17 @@ def _activate(apply: Apply, node: str, row: StoredHandler, packed: bytes) -> Non
         (policy["version"], packed, policy["scope"], revision, row.name),
     )
     deploys.release_hooks(apply, msgpack.unpackb(row.policy), policy)
-    if _has_transitions(apply, row) and deploys.renamed_to(apply.connection, row.name) is None:
-        deploys.begin_transition(apply, msgpack.unpackb(row.policy), policy)
-    elif apply.version < deploys.SINCE and not row.is_webhook:
-        deploys.warn_without_transition(apply, msgpack.unpackb(row.policy), policy)
+    if not row.is_webhook:
+        _begin_transition(apply, row, policy)
     key_passes.follow_policy(apply, handler_groups.of_handler(apply.connection, row.name))
 
 
-def _has_transitions(apply: Apply, row: StoredHandler) -> bool:
-    return apply.version >= deploys.SINCE and not row.is_webhook
+def _begin_transition(apply: Apply, row: StoredHandler, policy: dict[str, Any]) -> None:
+    if apply.version < deploys.SINCE:
+        deploys.warn_without_transition(apply, msgpack.unpackb(row.policy), policy)
+        return
+    if deploys.renamed_to(apply.connection, row.name) is None:
+        deploys.begin_transition(apply, msgpack.unpackb(row.policy), policy)
 
 
 def _register_policy(
@@ -311,12 +314,17 @@ def _replacement_problem(
     """Return why `policy` cannot replace the active one, or None if it can."""
     if policy["version"] < row.version:
         return f"version {row.version} is active; this node has version {policy['version']}"
-    if _has_transitions(apply, row):
-        active = msgpack.unpackb(row.policy)
-        is_rival = policy["version"] == row.version and policies.has_other_source(policy, active)
-        if is_rival or policies.is_namesake(policy, active):
-            return policies.name_taken(active)
-        return None
+    if apply.version < deploys.SINCE or row.is_webhook:
+        return _partitions_problem(apply, policy, own_groups)
+    active = msgpack.unpackb(row.policy)
+    is_rival = policy["version"] == row.version and policies.has_other_source(policy, active)
+    if is_rival or policies.is_namesake(policy, active):
+        return policies.name_taken(active)
+    return None
+
+
+def _partitions_problem(apply: Apply, policy: dict[str, Any], own_groups: list[str]) -> str | None:
+    """Refuse another number of partitions, for a handler that has no transitions."""
     for group in own_groups:
         if handler_groups.matches_scope(group, policy["scope"]):
             described = groups.describe(apply.connection, group)
@@ -358,22 +366,36 @@ def _is_overruled(apply: Apply, item: ReportedHandler) -> bool:
     """Return whether a node reports a webhook with a policy that differs from the cluster's.
 
     The policy may be that of a deleted webhook of the same name, and have a higher version.
-    Older entries let a handler from a file replace a webhook that has no owner.
     """
-    if apply.version < WEBHOOK_POLICY_SINCE or item.policy is None or item.packed is None:
+    if apply.version < WEBHOOK_NAMES_SINCE and _released_may_replace(apply, item):
+        return False
+    if item.policy is None or item.packed is None:
         return False
     row = find(apply.connection, item.name)
     if item.policy["type"] != WEBHOOK_TYPE:
-        is_webhook = apply.version >= WEBHOOK_NAMES_SINCE and row is not None and row.is_webhook
+        is_webhook = row is not None and row.is_webhook
         return is_webhook or owners.find(apply.connection, item.name) is not None
     return row is not None and not policies.agrees(item.packed, row.policy)
 
 
-def _is_deleted(connection: apsw.Connection, item: ReportedHandler) -> bool:
+def _is_deleted(apply: Apply, item: ReportedHandler) -> bool:
     """Return whether a node reports a webhook whose deletion it has not applied yet."""
+    if apply.version < WEBHOOKS_SINCE:
+        return False
     is_webhook = item.policy is not None and item.policy["type"] == WEBHOOK_TYPE
-    return is_webhook and not _is_stored_webhook(connection, item.name)
+    return is_webhook and not _is_stored_webhook(apply.connection, item.name)
 
 
 def _emit_registered(apply: Apply, name: str, version: int, node: str, change: str) -> int:
     return apply.emit(HOOK_REGISTERED, None, (name, version, node, change), apply.meta)
+
+
+def _released_may_replace(apply: Apply, item: ReportedHandler) -> bool:
+    """Before entry version 11, a handler from a file could replace a webhook without an owner.
+
+    Before 10, any report could replace any webhook.
+    """
+    if apply.version < WEBHOOK_POLICY_SINCE:
+        return True
+    is_from_file = item.policy is not None and item.policy["type"] != WEBHOOK_TYPE
+    return is_from_file and owners.find(apply.connection, item.name) is None

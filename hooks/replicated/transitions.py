@@ -33,8 +33,10 @@ def define(
     apply: Apply, group: Any, pattern: Any, partitions: Any, *arguments: Any
 ) -> int | Rejection:
     """`group.define`: finish the transition of a handler's group, and define the group."""
+    if apply.version < deploys.SINCE:
+        return handler_groups.define(apply, group, pattern, partitions, *arguments)
     connection = apply.connection
-    row = load_group(connection, group) if apply.version >= deploys.SINCE else None
+    row = load_group(connection, group)
     policy = None if row is None else _declared_policy(connection, row)
     if row is not None and policy is not None:
         merges = _merges_patterns(row, policy)
@@ -52,7 +54,7 @@ def define(
             deploys.end_former_jobs(apply, policy["name"])
             registrations.record_change(connection)
     floor = handler_groups.define(apply, group, pattern, partitions, *arguments)
-    if apply.version < deploys.SINCE or isinstance(floor, Rejection):
+    if isinstance(floor, Rejection):
         return floor
     if row is None and handler_of(group) and NODE_SEPARATOR in group:
         inheritance.record_start(apply, group, floor)

@@ -13,6 +13,7 @@ import msgpack
 
 from hooks.configuration.definition import group_name
 from hooks.replicated.registration_report import ReportedHandler
+from pubsub.apply import Apply
 from pubsub.group_state.group_tables import load_group
 from tremula.values.rejection import Rejection
 
@@ -113,10 +114,11 @@ def excludes_nodes(connection: apsw.Connection, name: str, pattern: str | None) 
     return found.is_reserved or found.pattern != pattern
 
 
-def pass_to_node(
-    connection: apsw.Connection, reported: list[ReportedHandler]
-) -> list[ReportedHandler]:
+def pass_to_node(apply: Apply, reported: list[ReportedHandler]) -> list[ReportedHandler]:
     """Return the handlers that a node may register, and take their names from the workers."""
+    if apply.version < SINCE:
+        return reported
+    connection = apply.connection
     allowed = []
     for item in reported:
         pattern = None if item.policy is None else item.policy["pattern"]

@@ -114,11 +114,12 @@ def define(
     """
     if refused := _reject_if_in_file(apply, name) or reject_if_in_code(apply, name):
         return refused
-    if apply.version >= IDEMPOTENT_SINCE and isinstance(name, str) and _is_definition(definition):
-        known = find(apply.connection, name)
-        if known is not None and apply.version >= NO_DEFAULTS_SINCE:
-            known = _adopt_marks(apply, known, definition, starts_now is True)
-        if known is not None and is_identical(known.definition, definition, starts_now is True):
+    if apply.version < IDEMPOTENT_SINCE:
+        return store(apply, name, definition, slot_ms, due_ms, local_ms)
+    is_valid = isinstance(name, str) and _is_definition(definition)
+    if is_valid and (known := find(apply.connection, name)):
+        known = _adopt_marks(apply, known, definition, starts_now is True)
+        if is_identical(known.definition, definition, starts_now is True):
             apply.connection.execute(
                 "UPDATE schedules SET actor = ? WHERE name = ?", (expand_meta(apply.meta)[0], name)
             )
@@ -151,6 +152,8 @@ def _adopt_marks(
     apply: Apply, known: ScheduleRow, new: dict[str, Any], ignores_start: bool
 ) -> ScheduleRow:
     """Keep a schedule from starting over when an upgraded program adds it again."""
+    if apply.version < NO_DEFAULTS_SINCE:
+        return known
     if not is_identical(with_marks(known.definition), with_marks(new), ignores_start):
         return known
     return _replace_definition(apply, known, {**known.definition, "effects": new["effects"]})
@@ -579,21 +582,15 @@ def _are_times(*times: Any) -> bool:
 
 
 def _is_move(value: Any) -> bool:
-    return (
-        isinstance(value, list | tuple)
-        and len(value) == 5
-        and isinstance(value[0], str)
-        and all(map(is_count, value[1:4]))
-        and _are_times(value[4])
-    )
+    match value:
+        case [str(), slot_ms, new_slot_ms, due_ms, local_ms]:
+            return all(map(is_count, (slot_ms, new_slot_ms, due_ms))) and _are_times(local_ms)
+    return False
 
 
 def _is_firing(value: Any) -> bool:
-    return (
-        isinstance(value, list | tuple)
-        and len(value) == 7
-        and isinstance(value[0], str)
-        and is_count(value[1])
-        and is_count(value[3])
-        and _are_times(value[2], *value[4:])
-    )
+    match value:
+        case [str(), slot_ms, fires_ms, skipped, next_ms, due_ms, local_ms]:
+            times = (fires_ms, next_ms, due_ms, local_ms)
+            return is_count(slot_ms) and is_count(skipped) and _are_times(*times)
+    return False

@@ -136,19 +136,15 @@ def define(
         return refused
     if refused := _over_limit(apply, known, item.policy):
         return refused
-    owner = definition.get(owners.KEY) if apply.version >= owners.SINCE else None
+    owner = definition.get(owners.KEY)
+    if apply.version < owners.SINCE:
+        owner = None
     if refused := _owner_refusal(connection, webhook_id, owner, is_by_owner=bool(is_by_owner)):
         return refused
-    if known is not None and apply.version >= IDEMPOTENT_SINCE:
-        stored = (known.definition, known.contents, known.is_verified)
-        if stored == (definition, contents, is_verified):
-            authors.record(apply, authors.WEBHOOK, webhook_id)  # the caller confirms it
-            return known.version
-    own_groups = [] if known is None else [group_name(webhook_id)]
-    used_before: dict[str, dict[str, bool]] = {}
-    if known is not None and apply.version >= SCOPE_CHANGES_SINCE:
-        own_groups = handler_groups.of_handler(connection, webhook_id)
-        used_before[webhook_id] = handler_groups.usage(connection, webhook_id, own_groups)
+    if known is not None and _is_unchanged(apply, known, definition, contents, is_verified):
+        authors.record(apply, authors.WEBHOOK, webhook_id)  # the caller confirms it
+        return known.version
+    own_groups, used_before = ([], {}) if known is None else _groups_and_usage(apply, webhook_id)
     was_resident = known is not None and registrations.concerns_residents(connection, webhook_id)
     _, version, verdict, reason = registering.register_handler(apply, node, item, own_groups)
     if verdict == registrations.KEPT:
@@ -176,6 +172,25 @@ def define(
     if was_resident or registrations.concerns_residents(connection, webhook_id):
         registrations.record_change(connection)
     return int(version)
+
+
+def _is_unchanged(
+    apply: Apply, known: StoredWebhook, definition: Any, contents: Any, is_verified: bool | None
+) -> bool:
+    if apply.version < IDEMPOTENT_SINCE:
+        return False
+    stored = (known.definition, known.contents, known.is_verified)
+    return stored == (definition, contents, is_verified)
+
+
+def _groups_and_usage(
+    apply: Apply, webhook_id: str
+) -> tuple[list[str], dict[str, dict[str, bool]]]:
+    """Return a webhook's groups of any scope, and their usage for `handler_groups.settle`."""
+    if apply.version < SCOPE_CHANGES_SINCE:
+        return [group_name(webhook_id)], {}
+    own_groups = handler_groups.of_handler(apply.connection, webhook_id)
+    return own_groups, {webhook_id: handler_groups.usage(apply.connection, webhook_id, own_groups)}
 
 
 def migrate(apply: Apply, old_version: int) -> None:
@@ -344,8 +359,9 @@ def _owner_refusal(
 
 
 def _runs_on_demand(apply: Apply, policy: Mapping[str, Any]) -> bool:
-    is_plain_policy = policy["scope"] == Scope.CLUSTER and not policy.get("after")
-    return apply.version >= sleeping.SINCE and is_plain_policy
+    if apply.version < sleeping.SINCE:
+        return False
+    return policy["scope"] == Scope.CLUSTER and not policy.get("after")
 
 
 def _set_residence(apply: Apply, webhook_id: str, policy: Mapping[str, Any]) -> None:

@@ -21,8 +21,10 @@ def settle_failure(apply: Apply, group: Group, failure: DeadLetter, *, is_skippe
 
     Return whether the event becomes a dead letter, which a call or an obsolete timer never does.
     """
+    if apply.version < calls.SINCE:
+        return not is_skipped
     connection = apply.connection
-    event = apply.event_at(failure.revision) if apply.version >= calls.SINCE else None
+    event = apply.event_at(failure.revision)
     if event is None or not is_addressed_to(connection, event, group.name):
         return not is_skipped
     if event.topic == CALLED:

@@ -177,8 +177,7 @@ def leave(apply: Apply, member: Any, group: Any = None) -> int | Rejection:
     else:
         named = tables.load_group(apply.connection, group)
         groups = [named] if named and member in members_of(apply.connection, named.id) else []
-    immediate = groups if apply.version < SLICED_SINCE else groups[:EXPIRE_MEMBERSHIPS_MAX]
-    immediate = _within_partitions(apply, immediate, REASSIGNED_PARTITIONS_MAX)
+    immediate = _first_slice(apply, groups)
     _leave_groups(apply, member, immediate, left=True)
     for row in groups[len(immediate) :]:
         competing_leases.end_leases(apply, row.id, member, left=True)
@@ -251,6 +250,13 @@ def groups_of(connection: apsw.Connection, member: str, limit: int = -1) -> list
     return [Group(*row) for row in rows]
 
 
+def _first_slice(apply: Apply, groups: list[Group]) -> list[Group]:
+    """Return as many of a member's groups as it can leave in one operation."""
+    if apply.version < SLICED_SINCE:
+        return groups
+    return _within_partitions(apply, groups[:EXPIRE_MEMBERSHIPS_MAX], REASSIGNED_PARTITIONS_MAX)
+
+
 def _within_partitions(apply: Apply, groups: list[Group], partitions_max: int) -> list[Group]:
     """Return the first groups that have at most `partitions_max` partitions together."""
     if apply.version < SLICED_BY_PARTITIONS_SINCE:
@@ -309,10 +315,11 @@ def _end_unused_session(apply: Apply, member: str) -> None:
 def _leave_all_now(apply: Apply, member: str) -> None:
     """Remove every membership of an expired session, and leave it to `rebalance` to reassign the
     groups that do not fit into this command."""
-    groups = immediate = groups_of(apply.connection, member)
-    if apply.version >= SLICED_BY_PARTITIONS_SINCE:
-        immediate = groups[:EXPIRE_MEMBERSHIPS_MAX]
-        immediate = _within_partitions(apply, immediate, REASSIGNED_PARTITIONS_MAX)
+    groups = groups_of(apply.connection, member)
+    if apply.version < SLICED_BY_PARTITIONS_SINCE:
+        _leave_groups(apply, member, groups, left=False)
+        return
+    immediate = _first_slice(apply, groups)
     for row in groups[len(immediate) :]:
         _remove(apply, member, row, left=False)
         if not group_settings.load(apply.connection, row.id).is_competing:
@@ -339,10 +346,10 @@ def _remove(apply: Apply, member: str, row: Group, *, left: bool) -> None:
 
 def _owns_any(apply: Apply, row: Group, member: str) -> bool:
     """Check for partitions that `_leave_all_now` left with a member's previous run."""
+    if apply.version < SLICED_BY_PARTITIONS_SINCE:
+        return False
     query = "SELECT 1 FROM group_partitions WHERE group_id = ? AND owner = ? LIMIT 1"
-    return apply.version >= SLICED_BY_PARTITIONS_SINCE and bool(
-        apply.connection.execute(query, (row.id, member)).get
-    )
+    return bool(apply.connection.execute(query, (row.id, member)).get)
 
 
 def _release_leases(apply: Apply) -> None:

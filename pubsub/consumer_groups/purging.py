@@ -27,10 +27,9 @@ _TABLES: Final = ("dead_letters", "dead_letter_failures", "dead_letter_events")
 def start(apply: Apply, group_id: int) -> None:
     """Delete the first dead letters of a removed group, and leave the rest to `group.purge`."""
     if apply.version < SLICED_SINCE:
-        for table in _TABLES:
-            apply.connection.execute(f"DELETE FROM {table} WHERE group_id = ?", (group_id,))
-    else:
-        _delete_slice(apply.connection, group_id)
+        _released_delete_all(apply.connection, group_id)
+        return
+    _delete_slice(apply.connection, group_id)
 
 
 def purge(apply: Apply, elapsed_ms: Any) -> int | Rejection:
@@ -64,3 +63,8 @@ def _delete_slice(connection: apsw.Connection, group_id: int) -> int:
     else:
         connection.execute("DELETE FROM removed_groups WHERE group_id = ?", (group_id,))
     return len(chosen)
+
+
+def _released_delete_all(connection: apsw.Connection, group_id: int) -> None:
+    for table in _TABLES:
+        connection.execute(f"DELETE FROM {table} WHERE group_id = ?", (group_id,))

@@ -181,10 +181,7 @@ def step(apply: Apply, replay_id: Any, events_max: Any) -> int | Rejection:
         credit = replay.credit_at(apply.elapsed_ms)
         allowed = min(allowed, credit // 1000)
     own = compiled(own_pattern)
-    if apply.version >= SUMMARIES_SINCE:
-        wanted, next_revision = _select_events(apply, replay, own, allowed)
-    else:
-        wanted, next_revision = _select_events_legacy(apply.connection, replay, own, allowed)
+    wanted, next_revision = _select_events(apply, replay, own, allowed)
     key_bytes = sum(len(event.key or "") + len(group) for event in wanted)
     if wanted and not apply.charge(replay.actor, len(wanted), key_bytes):
         _store(apply.connection, replay._replace(state=CANCELLED))
@@ -243,6 +240,8 @@ def _select_events(
 
     It scans topics and keys, and decodes only matching events.
     """
+    if apply.version < SUMMARIES_SINCE:
+        return _released_select_events(apply.connection, replay, own, allowed)
     narrowed = own if replay.pattern is None else Pattern(replay.pattern)
     wanted: list[Event] = []
     next_revision, scanned, scanned_bytes = replay.next_revision, 0, 0
@@ -276,10 +275,10 @@ def _select_events(
     return wanted, replay.to_revision + 1
 
 
-def _select_events_legacy(
+def _released_select_events(
     connection: apsw.Connection, replay: ReplayRow, own: Pattern, allowed: int
 ) -> tuple[list[Event], int]:
-    """Choose events as `_select_events` does, for entries of older releases."""
+    """Before entry version 4, a step decoded every event that it scanned."""
     narrowed = None if replay.pattern is None else Pattern(replay.pattern)
     wanted: list[Event] = []
     next_revision, scanned = replay.next_revision, 0

@@ -5,6 +5,7 @@ from typing import Any, Final
 
 import apsw
 
+from pubsub.apply import Apply
 from tremula.jobs.backoff import Backoff
 
 JITTER_SINCE: Final = 12
@@ -23,8 +24,11 @@ def of_queue(connection: apsw.Connection, group_id: int, delays_ms: Sequence[int
     return Backoff(delays_ms, *connection.execute(query, (group_id,)).get or ())
 
 
-def define(connection: apsw.Connection, group_id: int, options: Mapping[str, Any]) -> None:
+def define(apply: Apply, group_id: int, options: Mapping[str, Any]) -> None:
     """Apply the options of a queue. New delays are exponential only if they come with a maximum."""
+    if apply.version < JITTER_SINCE:
+        return
+    connection = apply.connection
     if "backoff_ms" in options:
         connection.execute(
             "INSERT OR REPLACE INTO job_backoffs VALUES(?, ?, NULL)",

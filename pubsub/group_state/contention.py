@@ -67,8 +67,10 @@ class Starving(NamedTuple):
 
 def is_absent(apply: Apply) -> bool:
     """Return whether there is no contender and no reservation. Only a conflict adds one."""
+    if apply.version < SINCE:
+        return False
     query = f"SELECT EXISTS(SELECT 1 FROM contenders) OR {_HAS_RESERVATIONS}"
-    return apply.version >= SINCE and not apply.connection.execute(query, (apply.elapsed_ms,)).get
+    return not apply.connection.execute(query, (apply.elapsed_ms,)).get
 
 
 def validate(
@@ -87,9 +89,7 @@ def validate(
     of the newer transactions whose keys it writes. `is_uncontended` says that `is_absent` holds.
     """
     if apply.version < SINCE:
-        rules = released_reservations if apply.version < reservations.SINCE else released_contention
-        rejection: Rejection | None = rules.validate(apply, events, check, writes)
-        return rejection
+        return _released_validate(apply, events, check, writes)
     revision = min(events)  # a batch that runs again may have newer events
     has_reservations, is_contender = (False, False) if is_uncontended else _look_up(apply, events)
     overtaken: set[tuple[int, str]] = set()
@@ -134,12 +134,15 @@ def rerun_delay_ms(apply: Apply, revision: int, code: str) -> int:
     """Return when a job runs again whose transaction was just rejected with this code."""
     if code != read_sets.CONFLICT:
         return _RERUN_DELAY_MS
-    if apply.version < reservations.SINCE:
-        is_first = released_reservations.is_first_conflict(apply, revision)
-    else:
-        query = "SELECT 1 FROM reservations WHERE revision = ? AND conflicts = 1 AND since_ms = ?"
-        is_first = bool(apply.connection.execute(query, (revision, apply.elapsed_ms)).get)
+    is_first = _is_first_conflict(apply, revision)
     return pause_ms(apply, revision) or (0 if is_first else _RERUN_DELAY_MS)
+
+
+def _is_first_conflict(apply: Apply, revision: int) -> bool:
+    if apply.version < reservations.SINCE:
+        return released_reservations.is_first_conflict(apply, revision)
+    query = "SELECT 1 FROM reservations WHERE revision = ? AND conflicts = 1 AND since_ms = ?"
+    return bool(apply.connection.execute(query, (revision, apply.elapsed_ms)).get)
 
 
 def starving(connection: apsw.Connection, now_ms: int, age_ms_min: int) -> list[Starving]:
@@ -293,3 +296,12 @@ def _record(apply: Apply, conflict: Conflict, *, is_protected: bool) -> int:
         (*key, now_ms, until_ms, pause),
     ).get
     return stored_ms
+
+
+def _released_validate(
+    apply: Apply, events: Sequence[int], check: Any, writes: Any
+) -> Rejection | None:
+    """Before entry version 15, each version had its own rules."""
+    if apply.version < reservations.SINCE:
+        return released_reservations.validate(apply, events, check, writes)
+    return released_contention.validate(apply, events, check, writes)

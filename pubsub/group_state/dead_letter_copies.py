@@ -19,6 +19,7 @@ from tremula.events.addressing import resolve
 from tremula.events.event import Event, compress_meta, expand_meta
 from tremula.limits.events import DEAD_LETTER_COPIES_BYTES_MAX
 
+SINCE: Final = 2  # entry version
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS dead_letter_events(
     group_id INTEGER NOT NULL,
@@ -65,6 +66,8 @@ class EventDetails(NamedTuple):
 
 def save(apply: Apply, group_id: int, revisions: Iterable[int]) -> None:
     """Copy events that a group has just dead-lettered."""
+    if apply.version < SINCE:
+        return
     connection = apply.connection
     group = _name_of(connection, group_id)
     copies = (

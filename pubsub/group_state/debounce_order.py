@@ -20,7 +20,9 @@ _UNFINISHED_VERSIONS: Final = (
 
 def hold_if_behind(apply: Apply, job_id: int) -> bool:
     """Hold a job that must wait for another version, and return whether it must."""
-    ahead = _version_ahead(apply, job_id) if apply.version >= SINCE else None
+    if apply.version < SINCE:
+        return False
+    ahead = _version_ahead(apply, job_id)
     if ahead is None:
         return False
     rates.withdraw(apply, job_id)  # the other version may need its token

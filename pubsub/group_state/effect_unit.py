@@ -31,12 +31,7 @@ from tremula.values.traceparent import normalized
 
 EFFECTS_REFUSED_PREFIX: Final = "effects refused: "
 """The start of the error of a dead letter whose effects were rejected. Stored: do not reword it."""
-NO_HINTS_SINCE: Final = 10
-"""The first entry version (`Apply.version`) in which a rejected effect has no "did you mean" hint.
-
-Its error is stored in a dead letter or a schedule, whose readers may have no grant for the
-suggested name.
-"""
+NO_HINTS_SINCE: Final = 10  # entry version
 STORED_BYTES_SINCE: Final = 10
 """The first entry version that limits the stored data that effects and failures touch."""
 TRACED_SINCE: Final = 10
@@ -182,7 +177,7 @@ def _run_unit(
     is_uncontended: bool,
 ) -> Any:
     """Apply writes if any reads before them hold. A conflict changes only who goes next."""
-    if not operations or operations[0][0] != read_sets.CHECK or apply.version < read_sets.SINCE:
+    if apply.version < read_sets.SINCE or not operations or operations[0][0] != read_sets.CHECK:
         return run_atomically(apply, operations)
     check, *writes = operations
     problem = _reads_problem(apply, check)
@@ -252,17 +247,28 @@ def run_atomically(apply: Apply, operations: Sequence[Sequence[Any]]) -> Any:
         result = apply.run(*operations[0])  # a single rejected operation needs no savepoint
     else:
         result = apply.atomically(partial(_run_all, apply, operations))
-    if result.__class__ is Rejection and apply.version >= NO_HINTS_SINCE:
-        return Rejection(result.code, split_hint(result.detail)[0])
-    return result
+    return _without_hint(apply, result) if result.__class__ is Rejection else result
+
+
+def _without_hint(apply: Apply, rejection: Rejection) -> Rejection:
+    """Remove "did you mean" from an error that is stored in a dead letter or a schedule.
+
+    Their readers may have no grant for the suggested name.
+    """
+    if apply.version < NO_HINTS_SINCE:
+        return rejection
+    detail, _hint = split_hint(rejection.detail)
+    return Rejection(rejection.code, detail)
 
 
 def _replaced_problem(apply: Apply, operations: Sequence[Any]) -> Rejection | None:
     """Reject effects that replace too many stored bytes. Hot path."""
+    if apply.version < STORED_BYTES_SINCE:
+        return None
     is_small = len(operations) <= _UNMEASURED_OPERATIONS_MAX and _NESTING.isdisjoint(
         dict(operations)
     )
-    if is_small or apply.version < STORED_BYTES_SINCE:
+    if is_small:
         return None
     if (size := apply.replaced_bytes(operations)) <= REPLACED_BYTES_MAX:
         return None

@@ -85,8 +85,10 @@ def dead_letters(
 
 
 def _add(apply: Apply, name: str, order_key: str | None, *, deaths: int, failed: int) -> None:
+    if apply.version < COUNTED_SINCE:
+        return
     # A job for an event is named after its handler, and its order key starts with that name.
-    if apply.version >= COUNTED_SINCE and (order_key or "").partition(":")[0] == name:
+    if (order_key or "").partition(":")[0] == name:
         apply.connection.execute(
             "INSERT INTO group_job_failures"
             f" SELECT id, ?2, max(0, ?3) FROM ({_GROUPS_SQL}) WHERE true ORDER BY id LIMIT 1"

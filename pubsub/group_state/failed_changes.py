@@ -129,6 +129,8 @@ def record(apply: Apply, group: str, dead: Iterable[int], handled: Iterable[Any]
 
     Each of those is `[revision, key, original revision]`. Malformed ones are ignored.
     """
+    if apply.version < SINCE:
+        return
     connection = apply.connection
     group_id = connection.execute("SELECT id FROM consumer_groups WHERE name = ?", (group,)).get
     for revision in dead:

@@ -16,6 +16,8 @@ _TABLES: Final = ("first_failures", "worker_losses", "failed_changes")
 
 def prune(apply: Apply, name: str) -> None:
     """A row does not name its partition, so delete only those that all partitions have passed."""
+    if apply.version < SINCE:
+        return
     connection = apply.connection
     group = tables.load_group(connection, name)
     assert group is not None, "its checkpoint was accepted"

@@ -209,23 +209,31 @@ def store_dead_letters(
     older one. A job needs no `copy`, because it stays in its table."""
     connection, grown = apply.connection, 0
     for partition, dead_letter in dead_letters:
-        revision, attempts, error, failures = dead_letter
+        revision, attempts, error, _ = dead_letter
         row = (group_id, revision, partition, attempts, apply.wall_ms, truncate_error(error))
         connection.execute("INSERT OR IGNORE INTO dead_letters VALUES(?, ?, ?, ?, ?, ?)", row)
-        if connection.changes():
+        is_new = connection.changes() > 0
+        if is_new:
             grown += 1
         else:
             connection.execute("REPLACE INTO dead_letters VALUES(?, ?, ?, ?, ?, ?)", row)
-            if apply.version >= REPORTED_SINCE and copy:
-                _forget_failures(connection, group_id, revision)
-        if failures and apply.version >= REPORTED_SINCE and copy:
-            connection.execute(
-                "REPLACE INTO dead_letter_failures VALUES(?, ?, ?)",
-                (group_id, revision, msgpack.packb(failures)),
-            )
-    if dead_letters and apply.version > 1 and copy:
+        if copy:
+            _store_failures(apply, group_id, dead_letter, is_new=is_new)
+    if dead_letters and copy:
         dead_letter_copies.save(apply, group_id, (each.revision for _, each in dead_letters))
     return grown
+
+
+def _store_failures(apply: Apply, group_id: int, dead_letter: DeadLetter, *, is_new: bool) -> None:
+    if apply.version < REPORTED_SINCE:
+        return
+    if not is_new:
+        _forget_failures(apply.connection, group_id, dead_letter.revision)
+    if dead_letter.failures:
+        apply.connection.execute(
+            "REPLACE INTO dead_letter_failures VALUES(?, ?, ?)",
+            (group_id, dead_letter.revision, msgpack.packb(dead_letter.failures)),
+        )
 
 
 def check_deletion(

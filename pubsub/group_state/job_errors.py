@@ -1,9 +1,14 @@
 """Record why the attempts of a job have failed. Only the newest errors of each job are kept."""
 
+from typing import Final
+
 from pubsub.apply import Apply
 from pubsub.group_state import group_tables
 from pubsub.group_state.job_tables import JobRow
 from tremula.limits.events import JOB_FAILURES_MAX
+from tremula.values.units import format_duration
+
+LOSS_EXPLAINED_SINCE: Final = 10  # entry version
 
 
 def store_error(apply: Apply, job: JobRow, error: str) -> None:
@@ -28,3 +33,14 @@ def store_error(apply: Apply, job: JobRow, error: str) -> None:
         )
     if log is not None:
         execute("UPDATE job_notes SET log = '', progress = NULL WHERE id = ?", (job.id,))
+
+
+def explain_loss(apply: Apply, lease_ms: int) -> str:
+    """Return the likely causes of a lost attempt, to append to its error."""
+    if apply.version < LOSS_EXPLAINED_SINCE:
+        return ""
+    return (
+        ". The worker crashed, was cut off, or was blocked, as by a function that holds the"
+        " GIL. If its log says that it was blocked, raise the queue's `lease`"
+        f" (now {format_duration(lease_ms)})"
+    )

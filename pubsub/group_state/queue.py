@@ -11,8 +11,6 @@ also between its retries. A *limit key* allows `limit_jobs` at a time. They are 
 rows, so no counter can drift. A claim *holds* a blocked job, so that later claims need not read it,
 until `release_keys` makes it ready. Its `held_by` is "=" and the order key, or "#" and the limit
 key. In SQL, state 1 is READY and state 3 is RUNNING.
-
-The `*_SINCE` constants let Raft entries of older releases apply as they did then.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, Pe
 from pubsub.group_state.conflict_queues import WHOLE_JOB, Member
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from pubsub.group_state.group_tables import DeadLetter
-from pubsub.group_state.job_errors import store_error
+from pubsub.group_state.job_errors import explain_loss, store_error
 from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.worker_limits import MARK, WorkerLimits
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
@@ -49,20 +47,16 @@ from tremula.jobs.backoff import Retries
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import INTEGER_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
-from tremula.values.units import format_duration
 
 LOWEST_FIRST_EVERY: Final = 10
 """One in this many jobs is taken from the lowest priority that has any."""
-INTERLEAVED_SINCE: Final = 11
-"""Before this entry version, a batch started with its share of the lowest priority."""
+INTERLEAVED_SINCE: Final = 11  # entry version
 WOKEN_IN_ORDER_SINCE: Final = 13
 """Before this entry version, the rest of a batch overtook a job that its claim had woken."""
 DELAY_FREES_KEY_SINCE: Final = 10
 """From this entry version, delaying any job wakes the next one of its key."""
 READY_TIME_SINCE: Final = 10
 """From this entry version, the time at which a waiting job became ready is stored."""
-LOSS_EXPLAINED_SINCE: Final = 10
-"""From this entry version, the error of a lost attempt names its likely causes."""
 LOST: Final = "worker_lost"
 TOO_LATE: Final = "put off beyond its max_age"
 _HOLD_COST: Final = 3  # holding or waking a job takes as long as scanning this many
@@ -106,18 +100,13 @@ class Queue(CompetingGroup):
         worker = WorkerLimits(self._apply.connection, self.id, member)
         worker.wake(jobs_left)
         claims = Claims(jobs_left, bytes_max, worker)
-        if jobs_left > 0 and self._apply.version >= INTERLEAVED_SINCE:
+        if jobs_left > 0:
             self._claim_interleaved(claims)
             while claims.is_outdated:
                 # More jobs may wake, and each would waste the rest of a large read.
                 claims.is_outdated, claims.rows_max = False, 1
                 self._examined += _HOLD_COST
                 self._claim_interleaved(claims)
-        elif jobs_left > 0:  # an entry of an older release
-            total = self._claimed + jobs_left
-            from_lowest = total // LOWEST_FIRST_EVERY - self._claimed // LOWEST_FIRST_EVERY
-            self._claim_from(self._priorities(is_reversed=True), claims, jobs_left - from_lowest)
-            self._claim_from(self._priorities(), claims, 0)
         count = len(claims.events)
         if count:
             self._charge_rate(count)
@@ -129,6 +118,9 @@ class Queue(CompetingGroup):
 
     def _claim_interleaved(self, claims: Claims) -> None:
         """Claim a batch in the order in which single claims would return its jobs."""
+        if self._apply.version < INTERLEAVED_SINCE:
+            self._released_claim(claims)
+            return
         highest = next(self._priorities(), None)
         if highest is not None and highest == next(self._priorities(is_reversed=True)):
             self._claim_from([highest], claims, 0)  # the usual case needs few queries
@@ -283,8 +275,9 @@ class Queue(CompetingGroup):
 
     def _pass_on_keys(self, claims: Claims, order_key: str | None, limit_key: str | None) -> None:
         """Release the keys that a job cannot use, because this claim has held it."""
-        if self.release_keys(order_key, limit_key) and self._apply.version >= WOKEN_IN_ORDER_SINCE:
-            claims.is_outdated = True
+        has_woken = self.release_keys(order_key, limit_key)
+        if self._apply.version >= WOKEN_IN_ORDER_SINCE:
+            claims.is_outdated |= has_woken
 
     def release_keys(self, order_key: str | None, limit_key: str | None) -> bool:
         """Wake the next held job of each key, which may now be free. Return whether any woke."""
@@ -358,13 +351,7 @@ class Queue(CompetingGroup):
         self._apply.connection.execute(
             "UPDATE jobs SET losses = losses + 1 WHERE id = ?", (job.id,)
         )
-        hint = ""
-        if self._apply.version >= LOSS_EXPLAINED_SINCE:
-            hint = (
-                ". The worker crashed, was cut off, or was blocked, as by a function that holds the"
-                " GIL. If its log says that it was blocked, raise the queue's `lease`"
-                f" (now {format_duration(self.settings.lease_ms)})"
-            )
+        hint = explain_loss(self._apply, self.settings.lease_ms)
         if job.losses + 1 < self.losses_max or job.is_cancelling:
             self.record_failure(event, f"{LOST}: {error}{hint}")
             return
@@ -447,9 +434,10 @@ class Queue(CompetingGroup):
         self._schedule(job, delay_ms, job.attempt)
         if not job.attempt:
             self._apply.connection.execute("UPDATE jobs SET leads = 0 WHERE id = ?", (job.id,))
+        if self._apply.version < DELAY_FREES_KEY_SINCE and job.attempt:
+            return
         # A failed job that came from another queue may be next without being marked as first.
-        if not job.attempt or self._apply.version >= DELAY_FREES_KEY_SINCE:
-            self.release_keys(job.order_key, None)
+        self.release_keys(job.order_key, None)
 
     def change(
         self, job: JobRow, priority: str | int | None = None, delay_ms: int | None = None
@@ -592,6 +580,13 @@ class Queue(CompetingGroup):
     def _lowest(self) -> int:
         """Keep the floor unchanged: a queue has no position in the log."""
         return int(self.floor) + 1
+
+    def _released_claim(self, claims: Claims) -> None:
+        """Before entry version 11, a batch started with its share of the lowest priority."""
+        total = self._claimed + claims.jobs_left
+        from_lowest = total // LOWEST_FIRST_EVERY - self._claimed // LOWEST_FIRST_EVERY
+        self._claim_from(self._priorities(is_reversed=True), claims, claims.jobs_left - from_lowest)
+        self._claim_from(self._priorities(), claims, 0)
 
 
 def next_start_ms(rate_jobs: int, rate_ms: int, full_us: int) -> int:

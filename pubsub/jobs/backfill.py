@@ -37,6 +37,8 @@ _ONLY_BEFORE_START: Final = (*job_definitions.TIMES, "rate_ms")
 
 def record_overrides(apply: Apply, job_id: int, options: dict[str, Any]) -> None:
     """Remember the options of a new job that could later be mistaken for missing ones."""
+    if apply.version < job_definitions.SINCE:
+        return
     overrides = {
         name: value
         for name, value in options.items()

@@ -122,10 +122,10 @@ def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
             return is_requested
         is_new = _mark_cancelled(apply, current_queue, job)
         if is_new and job.state == RUNNING:
-            if apply.version >= SHORTENED_TOGETHER_SINCE:
-                running.setdefault(current_queue, set()).add(job.id)
-            else:
+            if apply.version < SHORTENED_TOGETHER_SINCE:
                 competing_leases.shorten(apply, current_queue, {job.id}, deadline_ms)
+                return True
+            running.setdefault(current_queue, set()).add(job.id)
         return is_new
 
     result = _for_each_job(apply, queue, job_ids, action)

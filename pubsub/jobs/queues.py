@@ -69,8 +69,7 @@ def open_queue(apply: Apply, queue: Any) -> int | Rejection:
     apply.connection.execute(
         "INSERT INTO job_queues VALUES(?, 0, 0, 0, 0, ?, ?, 1, 0, 0)", (row.id, KEEP_MS, LOSSES_MAX)
     )
-    if apply.version >= backoff.JITTER_SINCE:
-        backoff.define(apply.connection, row.id, {"backoff_ms": None})
+    backoff.define(apply, row.id, {"backoff_ms": None})
     return row.id
 
 
@@ -97,18 +96,22 @@ def define(apply: Apply, queue: Any, options: Any = None) -> bool | Rejection:
             named: dict[str, Any] = {shared: changed}
             settings = settings._replace(**named)
         elif name in _QUEUE_ONLY_OPTIONS:
-            # Setting `full_us` to 0 refills the token bucket of the queue's rate limit. Only a
-            # changed rate does that, but in the entries of older releases any option does.
-            is_rate, is_old = name.startswith("rate_"), apply.version < _IDEMPOTENT_SINCE
-            apply.connection.execute(
-                f"UPDATE job_queues SET {name} = ?1,"
-                f" full_us = iif(?3 OR ?4 AND {name} != ?1, 0, full_us) WHERE group_id = ?2",
-                (defaults[name] if value is None else value, group_id, is_old, is_rate),
-            )
+            _set_option(apply, group_id, name, defaults[name] if value is None else value)
     group_settings.store(apply.connection, group_id, settings)
-    if apply.version >= backoff.JITTER_SINCE:
-        backoff.define(apply.connection, group_id, options)
+    backoff.define(apply, group_id, options)
     return True
+
+
+def _set_option(apply: Apply, group_id: int, name: str, value: int) -> None:
+    """Store an option. A changed rate refills the token bucket: it has been full since time 0."""
+    if apply.version < _IDEMPOTENT_SINCE:
+        _released_set_option(apply, group_id, name, value)
+        return
+    apply.connection.execute(
+        f"UPDATE job_queues SET {name} = ?1,"
+        f" full_us = iif(?3 AND {name} != ?1, 0, full_us) WHERE group_id = ?2",
+        (value, group_id, name.startswith("rate_")),
+    )
 
 
 def show(connection: apsw.Connection, queue: str) -> dict[str, Any] | Rejection:
@@ -172,3 +175,9 @@ def unknown_queue(connection: apsw.Connection, queue: object) -> Rejection:
     )
     hint = did_you_mean(queue, [name.removeprefix(QUEUE_PREFIX) for (name,) in names])
     return Rejection("unknown_queue", f'there is no queue "{queue}"{hint}')
+
+
+def _released_set_option(apply: Apply, group_id: int, name: str, value: int) -> None:
+    """Before entry version 10, every option refilled the token bucket."""
+    statement = f"UPDATE job_queues SET {name} = ?, full_us = 0 WHERE group_id = ?"
+    apply.connection.execute(statement, (value, group_id))

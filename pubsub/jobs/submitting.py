@@ -4,9 +4,6 @@
 the option `if_exists` to it, and inserts the job. A *derived* unique key is one that was computed
 from the job's name and arguments. With `debounce`, each duplicate postpones the start, but not
 beyond a latest time that the first submission sets.
-
-The *entry version* (`apply.version`) is the feature level of a Raft entry. Older entries must keep
-their old behaviour, so that nodes of every release reach the same state.
 """
 
 from typing import Any, Final
@@ -44,10 +41,8 @@ _NORMAL: Final = "normal"
 WINDOW_KEPT_SINCE: Final = 10
 """From this entry version, a job stores its `unique_ms`, and is kept at least that long."""
 EARLIER_KEYS_SINCE: Final = 10
-"""From this entry version, a derived key also finds the job that an earlier client submitted
-with the same bytes. Those clients did not normalize JSON."""
 KEPT_WHEN_FULL_SINCE: Final = 12
-"""From this entry version, a duplicate that a full queue refuses cancels no job."""
+_STORED_OPTIONS: Final = (*POLICY, "unique_ms")
 DEBOUNCE_MAX_FACTOR: Final = 10  # the default of `debounce_max`, as for handlers
 
 
@@ -87,23 +82,22 @@ def submit(
     unique_key, unique_ms = options.get("unique_key"), options.get("unique_ms")
     known = _find_duplicate(apply, group_id, unique_key, unique_ms)
     may_be_derived = unique_key is not None and unique_keys.has_derived_form(unique_key, name)
-    if known is None and may_be_derived and apply.version >= EARLIER_KEYS_SINCE:
-        known = _find_duplicate(apply, group_id, unique_keys.key_of_bytes(name, payload), unique_ms)
+    if known is None and may_be_derived:
+        known = _find_by_bytes(apply, group_id, name, payload, unique_ms)
     if_exists: str | None = options.get("if_exists") or RETURN
     latest_ms = None
     if options.get("debounce_ms") is not None:
         if_exists, latest_ms = _debounce(apply, known, options)
         delay_ms = min(options["debounce_ms"], latest_ms - apply.steady_ms)
     if known is not None and if_exists is not None:
-        needs_space = if_exists in (REPLACE, CANCEL) and apply.version >= KEPT_WHEN_FULL_SINCE
-        if needs_space and is_full(apply.connection, group_id, 1, len(payload)):
+        if if_exists in (REPLACE, CANCEL) and _is_too_full_to_replace(apply, group_id, payload):
             return _reject_full(queue)
         result = _resolve_duplicate(apply, group_id, known, delay_ms, if_exists)
         if result is not None:
             return result
-    policy = {each: options[each] for each in POLICY if options.get(each) is not None}
-    if options.get("unique_ms") is not None and apply.version >= WINDOW_KEPT_SINCE:
-        policy["unique_ms"] = options["unique_ms"]
+    policy = {each: options[each] for each in _STORED_OPTIONS if options.get(each) is not None}
+    if apply.version < WINDOW_KEPT_SINCE:
+        policy.pop("unique_ms", None)
     content = SubmittedData(
         payload, content_type, headers, policy, chains.meta_after(apply, delay_ms)
     )
@@ -159,8 +153,7 @@ def _insert(
     )
     if options:
         _set_limits(apply, job_id, name, delay_ms, options)
-        if apply.version >= job_definitions.SINCE:
-            record_overrides(apply, job_id, options)
+        record_overrides(apply, job_id, options)
     if content.headers:
         apply.jobs.on_submitted(job_id, content.headers)
     return [job_id, True]
@@ -229,6 +222,22 @@ def _find_duplicate(
         (group_id, unique_key),
     ).fetchone()
     return JobRow(*row) if row is not None and apply.jobs.keeps_unique_key(row[0]) else None
+
+
+def _find_by_bytes(
+    apply: Apply, group_id: int, name: str, payload: bytes, unique_ms: int | None
+) -> JobRow | None:
+    """Find the duplicate from an earlier client, which derived keys without normalizing JSON."""
+    if apply.version < EARLIER_KEYS_SINCE:
+        return None
+    return _find_duplicate(apply, group_id, unique_keys.key_of_bytes(name, payload), unique_ms)
+
+
+def _is_too_full_to_replace(apply: Apply, group_id: int, payload: bytes) -> bool:
+    """Check for space early, so that a duplicate which the queue refuses cancels no job."""
+    if apply.version < KEPT_WHEN_FULL_SINCE:
+        return False
+    return is_full(apply.connection, group_id, 1, len(payload))
 
 
 def _resolve_duplicate(

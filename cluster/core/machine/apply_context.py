@@ -142,11 +142,9 @@ class ApplyContext(Apply):
 
         Effects of handlers and operations that wrote nothing are not audited.
         """
-        if (
-            self.version >= AUDITED_SINCE
-            and self.is_result_needed
-            and result.__class__ is not Rejection
-        ):
+        if self.version < AUDITED_SINCE:
+            return
+        if self.is_result_needed and result.__class__ is not Rejection:
             data = (None, request, name if isinstance(name, str) else None)
             self.emit(AUDIT_CHANGED, None, data, self.meta)
 

@@ -103,8 +103,10 @@ def publish_batch(apply: ApplyContext, items: Any) -> list[Any] | Rejection:
 
 def leading_events(items: list[Any], version: int) -> list[Any]:
     """Return the arguments for `publish_plain` of the events with which a transaction begins."""
+    if version < TYPED_PLAIN_SINCE:
+        return []
     events = []
-    for item in items if version >= TYPED_PLAIN_SINCE else ():
+    for item in items:
         if type(item) is not list or not 5 < len(item) < 8 or item[0] != "publish":
             break
         if item[-1] is not None:  # headers or options

@@ -74,7 +74,9 @@ _STORING: Final = ("put", "increment")
 
 def batch(apply: ApplyContext, items: Any) -> list[int] | Rejection:
     """`batch [[item, ...]]` -> [first_revision, count of events]."""
-    known = _txn_items(apply.version) if apply.version >= MIXED_BATCH_SINCE else _BATCH_ITEMS
+    known = _txn_items(apply.version)
+    if apply.version < MIXED_BATCH_SINCE:
+        known = _KEY_ITEMS
     problem = _items_problem(apply, items, "batch", known)
     if problem is not None:
         return problem
@@ -173,15 +175,15 @@ class _Budget:
     )
 
     def __init__(self, apply: ApplyContext) -> None:
-        is_bounded = apply.version >= BOUNDED_SINCE
         self.expired_until_ms = kv.over_ms(apply.steady_ms, apply.version)
-        self.is_result_needed = apply.is_result_needed or not is_bounded
-        self.rows_max = TXN_ROWS_MAX if apply.version >= FEWER_ROWS_SINCE else _OLDER_ROWS_MAX
-        self.rows = self.rows_max if is_bounded else INTEGER_MAX
-        self.compared_bytes = TXN_COMPARED_BYTES_MAX if is_bounded else INTEGER_MAX
-        self.expired_rows = TXN_EXPIRED_ROWS_MAX if is_bounded else INTEGER_MAX
+        self.is_result_needed = apply.is_result_needed
+        self.rows = self.rows_max = TXN_ROWS_MAX
+        self.compared_bytes = TXN_COMPARED_BYTES_MAX
+        self.expired_rows = TXN_EXPIRED_ROWS_MAX
         self.result_bytes = TXN_RESULT_BYTES_MAX
         self._expired_count: int | None = None
+        if apply.version < FEWER_ROWS_SINCE:
+            _released_widen(self, apply.version)
 
     def charge_expired(self, apply: ApplyContext) -> Rejection | None:
         """Charge a range for skipping expired keys that are still stored: at worst all of them."""
@@ -273,12 +275,12 @@ class _Item(NamedTuple):
     run: Callable[[ApplyContext, _Budget, list[Any]], Any]
 
 
-_BATCH_ITEMS: Final = {
+_KEY_ITEMS: Final = {
     "put": _Item(2, 4, _put_problem, lambda apply, budget, args: kv.store(apply, *args)),
     "delete": _Item(1, 2, _delete_problem, lambda apply, budget, args: kv.remove(apply, *args)),
 }
 _FIRST_TXN_ITEMS: Final = {
-    **_BATCH_ITEMS,
+    **_KEY_ITEMS,
     "publish": _Item(
         3,
         6,
@@ -300,7 +302,7 @@ _INCREMENT: Final = _Item(
 def _txn_items(version: int) -> dict[str, _Item]:
     """Return the kinds of items in an entry version, in the order of their introduction."""
     _, most = REQUESTS["put"].argument_counts(version)
-    items = {**_FIRST_TXN_ITEMS, "put": _BATCH_ITEMS["put"]._replace(arguments_max=most)}
+    items = {**_FIRST_TXN_ITEMS, "put": _KEY_ITEMS["put"]._replace(arguments_max=most)}
     added: dict[str, Callable[..., Any]] = {"emit": replies.emit, **plugins().txn_items}
     if version >= MORE_ITEMS_SINCE:
         added |= {"publish_later": publish_later, "respond": replies.respond}
@@ -430,3 +432,11 @@ def _evaluate_compare(apply: ApplyContext, compare: list[Any], budget: _Budget) 
 
 def _is_key(value: Any) -> bool:
     return bool(value) and is_text(value, KEY_BYTES_MAX)
+
+
+def _released_widen(budget: _Budget, version: int) -> None:
+    """Before entry version 10, ranges could scan more rows. Before 4, only results had a limit."""
+    budget.rows = budget.rows_max = _OLDER_ROWS_MAX
+    if version < BOUNDED_SINCE:
+        budget.is_result_needed = True
+        budget.rows = budget.compared_bytes = budget.expired_rows = INTEGER_MAX

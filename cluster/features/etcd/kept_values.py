@@ -13,6 +13,7 @@ import apsw
 
 from cluster.features.etcd import items, ranges
 from pubsub import retention
+from pubsub.apply import Apply
 from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS
 
 SINCE: Final = 11
@@ -35,8 +36,11 @@ def size_bytes(connection: apsw.Connection, args: list[Any]) -> int:
     return sum(ranges.value_bytes(connection, key, b"") for key in kept)
 
 
-def record(connection: apsw.Connection, key: str, previous: int, revision: int) -> None:
+def record(apply: Apply, key: str, previous: int, revision: int) -> None:
     """Record that the write at `revision` has kept the value of the one at `previous`."""
+    if apply.version < SINCE:
+        return
+    connection = apply.connection
     execute = connection.execute
     execute(
         "UPDATE kept_values SET last_revision = ? WHERE last_revision = ?", (revision, previous)

@@ -198,8 +198,9 @@ class _Transaction:
         stored = kv.store(apply, name, value, ttl_ms, None, lease or None)
         if stored.__class__ is Rejection:
             raise _Rejected(stored)
-        if kept is not None and apply.version >= kept_values.SINCE:
-            kept_values.record(apply.connection, name, kept[1], cast(int, stored))
+        if kept is not None:
+            _, mod_revision, _ = kept
+            kept_values.record(apply, name, mod_revision, cast(int, stored))
         return [self._history.head, returned]
 
     def _delete(self, key: bytes, end: bytes, prev_kv: bool) -> list[Any]:

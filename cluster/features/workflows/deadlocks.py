@@ -17,6 +17,7 @@ from typing import Final
 
 import apsw
 
+from pubsub.apply import Apply
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.workflows import DEADLOCK_SEARCH_MAX
 
@@ -44,10 +45,11 @@ _AWAITED: Final = (  # for each child, the holder of its key or else itself; NUL
 )
 
 
-def would_deadlock(
-    connection: apsw.Connection, run_id: int, keys: Iterable[tuple[str, str]]
-) -> bool:
+def would_deadlock(apply: Apply, run_id: int, keys: Iterable[tuple[str, str]]) -> bool:
     """Check whether a run would wait for itself through children with these queues and keys."""
+    if apply.version < SINCE:
+        return False
+    connection = apply.connection
     holders = (connection.execute(_HOLDER, (QUEUE_PREFIX + queue, key)).get for queue, key in keys)
     reached = [holder for holder in dict.fromkeys(holders) if holder is not None]
     if not reached:

@@ -114,7 +114,9 @@ def open_entry(
 def _is_at_entry_limit(apply: ApplyContext, run: RunRow, name: str) -> bool:
     """Check the number of timers, or else that of the other entries: each has its own limit."""
     count = run.next_number - run.first_number
-    if count >= JOURNAL_ENTRIES_MAX and apply.version >= details.TIMERS_SINCE:
+    if apply.version < details.TIMERS_SINCE:
+        return count >= JOURNAL_ENTRIES_MAX
+    if count >= JOURNAL_ENTRIES_MAX:
         timers = apply.execute(
             "SELECT count(*) FROM workflow_entries"
             f" WHERE run = ? AND restarts = ? AND name GLOB '{TIMER_PREFIX}*'",

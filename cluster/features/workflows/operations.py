@@ -74,16 +74,20 @@ def begin_attempt(apply: ApplyContext, run: table.RunRow) -> list[Any]:
     unique_key, submitted_ms, has_cause = apply.execute(query, (run.id,)).get
     entries = run.next_number - run.first_number
     is_cancelled = run.cancellation == table.REQUESTED
-    begun = [unique_key, entries, run.restarts, is_cancelled, submitted_ms]
-    if apply.version >= details.SINCE:
-        origin = origins.origin_of(apply.connection, run.id) if has_cause else NO_ORIGIN
-        begun.append(origin.start_revision)
-    if apply.version >= details.TIMERS_SINCE:
-        # `has_timers`: the cluster can record the timers of the function's event loop.
-        begun.append(True)
-    if apply.version >= details.CLEAN_STOPS_SINCE:
-        begun.append(journal.take_clean_stop(apply, run))
-    return begun
+    origin = origins.origin_of(apply.connection, run.id) if has_cause else NO_ORIGIN
+    has_timers = True  # the cluster can record the timers of the function's event loop
+    begun = [
+        unique_key,
+        entries,
+        run.restarts,
+        is_cancelled,
+        submitted_ms,
+        origin.start_revision,
+        has_timers,
+    ]
+    if apply.version < details.CLEAN_STOPS_SINCE:
+        return _released_begun(apply.version, begun)
+    return [*begun, journal.take_clean_stop(apply, run)]
 
 
 begin: Final = journal.under_lease(begin_attempt)
@@ -175,9 +179,7 @@ def spawn(
         entry.total = total
         journal.start_task(apply, Task.CANCEL_CHILDREN, run.id, entry.number)
         return journal.save(apply, run, entry, CANCELLED, call)
-    if apply.version >= deadlocks.SINCE and deadlocks.would_deadlock(
-        apply.connection, run.id, _keys_of(apply, jobs)
-    ):
+    if deadlocks.would_deadlock(apply, run.id, _keys_of(apply, jobs)):
         if entry.started:
             return malformed(deadlocks.ERROR)
         size = journal.add_failure(apply, entry, deadlocks.ERROR)
@@ -338,11 +340,29 @@ def _submissions(apply: ApplyContext, run_id: int, units: Any) -> list[Any] | Re
             return malformed("children must be submit(...) or start_workflow(...) effects")
         options = args[_OPTIONS]
         if isinstance(options, dict) and options.get("unique_key") is not None:
-            if apply.version < details.SINCE:
-                return malformed("a child starts exactly once, so it takes no id or unique key")
-            # Otherwise a run could adopt, and then cancel, a job that it did not submit.
-            if options.setdefault("if_exists", REFUSE) != REFUSE:
-                return malformed("a child needs an unused id, so it takes no if_exists")
-        elif isinstance(options, dict | None) and apply.version >= job_definitions.SINCE:
-            args[_OPTIONS] = {**(options or {}), "unique_key": None}  # nor its definition's key
+            if problem := _require_unused_id(apply, options):
+                return problem
+        elif apply.version < job_definitions.SINCE:
+            continue
+        elif isinstance(options, dict | None):
+            args[_OPTIONS] = {**(options or {}), "unique_key": None}  # not its definition's key
     return [args for _, args in operations]
+
+
+def _require_unused_id(apply: ApplyContext, options: dict[str, Any]) -> Rejection | None:
+    """Keep a run from adopting, and then cancelling, a job that it did not submit."""
+    if apply.version < details.SINCE:
+        return malformed("a child starts exactly once, so it takes no id or unique key")
+    if options.setdefault("if_exists", REFUSE) != REFUSE:
+        return malformed("a child needs an unused id, so it takes no if_exists")
+    return None
+
+
+def _released_begun(version: int, begun: list[Any]) -> list[Any]:
+    """Before entry version 15, the result of `workflow.begin` had fewer items."""
+    *first_items, start_revision, _has_timers = begun
+    if version < details.SINCE:
+        return first_items
+    if version < details.TIMERS_SINCE:
+        return [*first_items, start_revision]
+    return begun

@@ -111,9 +111,18 @@ def is_compensated(connection: apsw.Connection, run: RunRow) -> bool:
 
 def reopen_fatal_entries(apply: ApplyContext, run: RunRow) -> None:
     """Repeat what ended the run. Failures that the function handled stay as they are."""
-    has_details = apply.version >= details.SINCE
-    if has_details and is_compensated(apply.connection, run):
+    if apply.version < details.SINCE:
+        _released_reopen(apply, run)
         return
+    if is_compensated(apply.connection, run):
+        return
+    for entry in _fatal_entries(apply, run):
+        _reopen(apply, entry)
+        details.set_detail(apply, run, entry.name, "position", None)
+        details.set_detail(apply, run, entry.name, "interrupted_after_ms", None)
+
+
+def _fatal_entries(apply: ApplyContext, run: RunRow) -> list[table.EntryRow]:
     rows = apply.execute(
         "SELECT * FROM workflow_entries WHERE run = ? AND number >= ? AND is_fatal"
         " ORDER BY number LIMIT ?",
@@ -121,22 +130,27 @@ def reopen_fatal_entries(apply: ApplyContext, run: RunRow) -> None:
     ).fetchall()
     if apply.version >= details.TIMERS_SINCE:
         rows += apply.execute(_FATAL_TIMERS, (run.id, run.first_number)).fetchall()
-    for row in rows:
-        entry = table.EntryRow(*row)
-        entry.fatal = Fatal.NO
-        entry.attempts = 0
-        entry.failed = 0
-        # `total` counts an entry's child jobs, so this is a step, a call, a sleep or a wait.
-        if not entry.total:
-            entry.state = READY
-            entry.ended_ms = None
-        elif entry.completed < entry.total:
-            entry.state = WAITING
-            entry.ended_ms = None
-            journal.start_task(apply, Task.RETRY_CHILDREN, run.id, entry.number)
-        else:  # only the wait for the children was interrupted
-            entry.state = COMPLETED
-        table.store(apply.connection, entry)
-        if has_details:
-            details.set_detail(apply, run, entry.name, "position", None)
-            details.set_detail(apply, run, entry.name, "interrupted_after_ms", None)
+    return [table.EntryRow(*row) for row in rows]
+
+
+def _reopen(apply: ApplyContext, entry: table.EntryRow) -> None:
+    entry.fatal = Fatal.NO
+    entry.attempts = 0
+    entry.failed = 0
+    # `total` counts an entry's child jobs, so this is a step, a call, a sleep or a wait.
+    if not entry.total:
+        entry.state = READY
+        entry.ended_ms = None
+    elif entry.completed < entry.total:
+        entry.state = WAITING
+        entry.ended_ms = None
+        journal.start_task(apply, Task.RETRY_CHILDREN, entry.run, entry.number)
+    else:  # only the wait for the children was interrupted
+        entry.state = COMPLETED
+    table.store(apply.connection, entry)
+
+
+def _released_reopen(apply: ApplyContext, run: RunRow) -> None:
+    """Before entry version 12, compensated failures were repeated too, and had no details."""
+    for entry in _fatal_entries(apply, run):
+        _reopen(apply, entry)

@@ -62,7 +62,7 @@ SCHEDULE_MUTANTS = [
     ),
     Mutant(
         edit("an_identical_definition_resets", schedule_state.define,
-             "apply.version >= IDEMPOTENT_SINCE", "False"),
+             "apply.version < IDEMPOTENT_SINCE", "True"),
         "shows: ", pinned=SCHEDULES,
     ),
     Mutant(
