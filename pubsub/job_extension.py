@@ -1,8 +1,17 @@
 """The points at which a feature can change the life of a job during apply."""
 
+from enum import Enum, auto
 from typing import Any
 
 from tremula.events.event import Event
+
+
+class CancelRequest(Enum):
+    """The outcome of asking a job to end itself."""
+
+    NEW = auto()
+    REPEATED = auto()
+    UNSUPPORTED = auto()  # the queue has to cancel it
 
 
 class JobExtension:
@@ -34,9 +43,9 @@ class JobExtension:
     def on_call_ended(self, outcome: list[Any]) -> None:
         """Note `[id, status, payload, content type]` of a call, for which a job may be waiting."""
 
-    def request_cancel(self, job_id: int) -> bool | None:
-        """Ask a job to end itself, and return whether that is new. None: cancel it as usual."""
-        return None
+    def request_cancel(self, job_id: int) -> CancelRequest:
+        """Ask a job to end itself."""
+        return CancelRequest.UNSUPPORTED
 
     def has_begun(self, job_id: int) -> bool:
         """Check whether a job has done work in attempts that did not count."""

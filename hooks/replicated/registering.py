@@ -22,7 +22,7 @@ them. Most run *on demand*, only while they have events. All other handlers are 
 """
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 import apsw
 import msgpack
@@ -65,6 +65,8 @@ from pubsub.released_wording import for_entry
 from tremula.events.event import HOOK_LOAD_FAILED, HOOK_REGISTERED, HOOK_REMOVED
 from tremula.events.topics import validate_name
 from tremula.values.rejection import Rejection
+
+_NO_NODE: Final = ""  # for a change that no node's report has caused
 
 
 def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Rejection:
@@ -153,7 +155,7 @@ def migrate(apply: Apply, old_version: int) -> None:
         record_change(apply.connection)  # the nodes can now register their groups
     if old_version < deploys.SINCE <= apply.version:
         names = resident_names(apply.connection)
-        _review(apply, "", names)
+        _review(apply, _NO_NODE, names)
         for name, registration in load(apply.connection, names).items():
             if not registration.removed:
                 _take_over(apply, name, registration.policy.get("renamed_from"))

@@ -95,7 +95,7 @@ class RuleStatus(NamedTuple):
     refused: int
     passed: int
     last: tuple[str, str, str, int] | None
-    nodes: tuple[str, ...]  # the nodes whose files define it; "" for a request
+    nodes: tuple[str, ...]  # the nodes whose files define it, and BY_REQUEST
     differing: tuple[str, ...]  # those whose definition differs from the active one
 
 

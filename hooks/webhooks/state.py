@@ -90,6 +90,14 @@ _RESIDENT: Final = f"{RESIDENT_SQL} CROSS JOIN endpoints ON id = name"
 Contents = Mapping[str, list[tuple[str, int | None]]]
 
 
+class Verification:
+    """The values of `is_verified`, as they are stored and sent."""
+
+    NOT_REQUIRED: Final = None
+    PENDING: Final = False
+    PASSED: Final = True
+
+
 class StoredWebhook(NamedTuple):
     """A row of the table."""
 
@@ -109,7 +117,7 @@ def define(
     policy: Any,
     definition: Any,
     contents: Any,
-    is_verified: Any = None,
+    is_verified: Any = Verification.NOT_REQUIRED,
     is_by_owner: Any = None,
 ) -> int | Rejection:
     """Add or change a webhook. The policy must have the next version."""
@@ -167,7 +175,7 @@ def define(
     # Changes other than a new URL leave the author's receiver in place.
     if known is None or definition.get("url") != known.definition.get("url"):
         authors.record(apply, authors.WEBHOOK, webhook_id)
-    if is_verified is False:
+    if is_verified is Verification.PENDING:
         switches.disable(apply, webhook_id, UNVERIFIED)
     if was_resident or registrations.concerns_residents(connection, webhook_id):
         registrations.record_change(connection)
@@ -215,7 +223,7 @@ def mark_verified(apply: Apply, webhook_id: Any, version: Any) -> bool | Rejecti
         return unknown(apply.connection, webhook_id)
     if known.version != version:
         return _changed_rejection(webhook_id)
-    if known.is_verified is not False:
+    if known.is_verified is not Verification.PENDING:
         return False
     apply.connection.execute("UPDATE endpoints SET is_verified = 1 WHERE id = ?", (webhook_id,))
     handler = registrations.find(apply.connection, webhook_id)

@@ -425,7 +425,9 @@ def reassign(apply: Apply, row: Group) -> None:
 def _statuses(
     members: list[str], leaving: list[str], declared: dict[str, Declaration]
 ) -> dict[str, int]:
-    statuses = {each: declared[each].status if each in declared else 0 for each in members}
+    statuses = {
+        each: declared[each].status if each in declared else Status.SERVING for each in members
+    }
     return statuses | {each: max(statuses[each], Status.ASIDE) for each in leaving}
 
 

@@ -21,7 +21,8 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.group_state.job_tables import CONFLICT, record_ready_time, running_state
+from pubsub.group_state.holds import CONFLICT
+from pubsub.group_state.job_tables import record_ready_time, running_state
 from pubsub.group_state.reservations import Conflict
 from tremula.jobs.states import READY, RUNNING
 from tremula.limits.events import JOBS_DUE_MAX

@@ -7,7 +7,7 @@ another, and checks it again when that one stops running, ends or moves.
 from typing import Final
 
 from pubsub.apply import Apply
-from pubsub.group_state import rates
+from pubsub.group_state import holds, rates
 from tremula.jobs.states import HELD, READY, RUNNING
 
 SINCE: Final = 13  # entry version
@@ -27,7 +27,8 @@ def hold_if_behind(apply: Apply, job_id: int) -> bool:
         return False
     rates.withdraw(apply, job_id)  # the other version may need its token
     apply.connection.execute(
-        "UPDATE jobs SET state = ?, held_by = ? WHERE id = ?", (HELD, f">{ahead}", job_id)
+        "UPDATE jobs SET state = ?, held_by = ? WHERE id = ?",
+        (HELD, f"{holds.DEBOUNCED_JOB}{ahead}", job_id),
     )
     return True
 
@@ -36,7 +37,7 @@ def release_behind(apply: Apply, group_id: int, job_id: int) -> None:
     """Make the versions ready that are held behind a job."""
     apply.connection.execute(
         "UPDATE jobs SET state = ?, held_by = NULL WHERE group_id = ? AND held_by = ?",
-        (READY, group_id, f">{job_id}"),
+        (READY, group_id, f"{holds.DEBOUNCED_JOB}{job_id}"),
     )
 
 

@@ -15,7 +15,7 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.group_state.worker_limits import first_turns
-from tremula.jobs.states import READY
+from tremula.jobs.states import HELD, READY
 
 KEY_ORDER_SINCE: Final = 12
 """Before this entry version, a tenant's job could overtake the held jobs of its order key."""
@@ -30,7 +30,7 @@ def next_turn(
     """Assign the turn of a job that becomes ready. Hot path.
 
     Jobs with the same order key must keep their order. So the turn is never lower than that of the
-    tenant's ready or held jobs (states 1 and 2) with that key.
+    tenant's ready or held jobs with that key.
     """
     if tenant is None and apply.version < MIXED_SINCE:
         return 0
@@ -45,7 +45,7 @@ def next_turn(
         jobs = "jobs INDEXED BY jobs_mixed_key_turns WHERE tenant IS NULL AND turn > 0"
     last_of_key = connection.execute(  # it may be from before the turns were reset
         f"SELECT max(turn) FROM {jobs} AND group_id = :group AND order_key = :key"
-        " AND priority = :priority AND state IN (1, 2)",
+        f" AND priority = :priority AND state IN ({READY}, {HELD})",
         {"group": group_id, "key": order_key, "tenant": tenant, "priority": priority},
     ).get
     return max(turn, last_of_key or 0)

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
+from pubsub.group_state import holds
 from tremula.events.event import ERASED_TYPE, Event, Meta, compress_meta, expand_meta
 from tremula.groups.failures import Failure
 from tremula.jobs.states import (
@@ -44,8 +45,6 @@ from tremula.limits.events import (
 SLICED_BY_BYTES_SINCE: Final = 10
 LARGE_RESULTS_SINCE: Final = 13
 SUMMARIZED_FROM_BYTES: Final = 16 * 1024
-CONFLICT: Final = "conflict"
-"""In `held_by`, it marks a scheduled job whose conflict queue will start it. It has no due time."""
 IS_SUSPENDED: Final = f"(state = {SCHEDULED} AND due_ms IS NULL AND held_by IS NULL)"
 # How the content of a job begins after its data was erased: the msgpack header of an array of five
 # items, an empty payload, and a special content type.
@@ -203,7 +202,7 @@ class JobRow(NamedTuple):
     @property
     def is_blocked(self) -> bool:
         """Whether it waits for other jobs or for a limit, and not for a time or a worker."""
-        return self.state == HELD or self.held_by == CONFLICT
+        return self.state == HELD or self.held_by == holds.CONFLICT
 
     def describe(self, offset_ms: int) -> dict[str, Any]:
         """Return the fields for clients.
@@ -219,8 +218,8 @@ class JobRow(NamedTuple):
         ended = self.ended_ms is not None
         fields["due_ms"] = None if due_ms is None or ended else due_ms + offset_ms
         fields["forgotten_ms"] = due_ms + offset_ms if due_ms is not None and ended else None
-        if self.held_by == CONFLICT:  # to clients, no due time means a suspended run
-            fields.update(held_by=None, waits_for=CONFLICT, due_ms=self.started_ms)
+        if self.held_by == holds.CONFLICT:  # to clients, no due time means a suspended run
+            fields.update(held_by=None, waits_for=holds.CONFLICT, due_ms=self.started_ms)
         return fields
 
 

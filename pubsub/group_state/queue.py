@@ -9,8 +9,7 @@ Ready jobs are dispatched by priority, and then by *turn*, a number that makes t
 Jobs with the same *order key* run one at a time: the column `leads` marks the job that has the key,
 also between its retries. A *limit key* allows `limit_jobs` at a time. They are counted from their
 rows, so no counter can drift. A claim *holds* a blocked job, so that later claims need not read it,
-until `release_keys` makes it ready. Its `held_by` is "=" and the order key, or "#" and the limit
-key. In SQL, state 1 is READY and state 3 is RUNNING.
+until `release_keys` makes it ready.
 """
 
 from __future__ import annotations
@@ -30,6 +29,7 @@ from pubsub.group_state import (
     failed_changes,
     fairness,
     group_tables,
+    holds,
     job_definitions,
     rates,
 )
@@ -41,10 +41,10 @@ from pubsub.group_state.effect_unit import TRACED_SINCE
 from pubsub.group_state.group_tables import DeadLetter
 from pubsub.group_state.job_errors import explain_loss, store_error
 from pubsub.group_state.job_tables import JobRow
-from pubsub.group_state.worker_limits import MARK, WorkerLimits
+from pubsub.group_state.worker_limits import WorkerLimits
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
 from tremula.jobs.backoff import Retries
-from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, SCHEDULED, rank_of
+from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, RUNNING, SCHEDULED, rank_of
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import INTEGER_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
 
@@ -138,7 +138,7 @@ class Queue(CompetingGroup):
         rank = INTEGER_MAX if is_reversed else -INTEGER_MAX
         query = (
             f"SELECT {first}(priority) FROM jobs"
-            f" WHERE group_id = ? AND state = 1 AND priority {beyond} ?"
+            f" WHERE group_id = ? AND state = {READY} AND priority {beyond} ?"
         )
         while (rank := self._apply.connection.execute(query, (self.id, rank)).get) is not None:
             yield rank
@@ -157,7 +157,8 @@ class Queue(CompetingGroup):
                     "  WHEN id IN (SELECT id FROM job_rates) THEN 'rate' END,"
                     f" {debounce_order.IS_DEBOUNCED}, {conflict_queues.IS_MEMBER}"
                     " FROM jobs LEFT JOIN job_ready_times USING(id)"
-                    " WHERE group_id = ? AND state = 1 AND priority = ? ORDER BY turn, id LIMIT ?",
+                    f" WHERE group_id = ? AND state = {READY} AND priority = ?"
+                    " ORDER BY turn, id LIMIT ?",
                     (self._apply.steady_ms, self.id, priority, count),
                 ).fetchall()
                 if not rows:
@@ -221,7 +222,7 @@ class Queue(CompetingGroup):
 
     def _start(self, jobs: list[tuple[int, int]]) -> None:
         self._apply.connection.executemany(
-            "UPDATE jobs SET state = 3, attempt = attempt + 1, leads = 1, started_ms = ?"
+            f"UPDATE jobs SET state = {RUNNING}, attempt = attempt + 1, leads = 1, started_ms = ?"
             " WHERE id = ?",
             jobs,
         )
@@ -238,15 +239,17 @@ class Queue(CompetingGroup):
                 (self.id, order_key, job_id),
             ).get
         ):
-            return f"={order_key}"
+            return holds.ORDER_KEY + order_key
         if limit_key is not None and self._slots_taken(job_id, limit_key) >= limit_jobs:
-            return f"#{limit_key}"
+            return holds.LIMIT_KEY + limit_key
         return None
 
     def _slots_taken(self, job_id: int, limit_key: str) -> int:
         """Count the jobs that compete with a job for its concurrency key."""
         execute = self._apply.connection.execute
-        query = "SELECT count(*) FROM jobs WHERE group_id = ? AND limit_key = ? AND state = 3"
+        query = (
+            f"SELECT count(*) FROM jobs WHERE group_id = ? AND limit_key = ? AND state = {RUNNING}"
+        )
         if self._apply.jobs.keeps_slot(job_id, limit_key):
             if execute("SELECT started_ms NOT NULL FROM jobs WHERE id = ?", (job_id,)).get:
                 return 0  # it has its slot
@@ -254,7 +257,7 @@ class Queue(CompetingGroup):
             query = (
                 "SELECT count(*) FROM jobs INDEXED BY jobs_started WHERE group_id = ?"
                 " AND limit_key = ? AND started_ms NOT NULL AND ended_ms IS NULL"
-                f" AND (state != {HELD} OR held_by GLOB '{MARK}*')"
+                f" AND (state != {HELD} OR held_by GLOB '{holds.FUNCTION}*')"
             )
         return int(execute(query, (self.id, limit_key)).get)
 
@@ -262,15 +265,15 @@ class Queue(CompetingGroup):
         """Hold a job for `key`. It leads its order key, unless that is what blocks it."""
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, held_by = ?, leads = ? WHERE id = ?",
-            (HELD, key, key[0] != "=", job_id),
+            (HELD, key, key[0] != holds.ORDER_KEY, job_id),
         )
-        if limit_key is not None and key[0] != "#":
+        if limit_key is not None and key[0] != holds.LIMIT_KEY:
             self._pass_on_keys(claims, None, limit_key)
 
     def _hold_expired(self, job_id: int) -> None:
         """Set a job aside until the timer cancels it. After an outage, a claim can come first."""
         self._apply.connection.execute(
-            "UPDATE jobs SET state = ?, held_by = 'expired' WHERE id = ?", (HELD, job_id)
+            "UPDATE jobs SET state = ?, held_by = ? WHERE id = ?", (HELD, holds.EXPIRED, job_id)
         )
 
     def _pass_on_keys(self, claims: Claims, order_key: str | None, limit_key: str | None) -> None:
@@ -282,7 +285,7 @@ class Queue(CompetingGroup):
     def release_keys(self, order_key: str | None, limit_key: str | None) -> bool:
         """Wake the next held job of each key, which may now be free. Return whether any woke."""
         woken = 0
-        for mark, key in (("=", order_key), ("#", limit_key)):
+        for mark, key in ((holds.ORDER_KEY, order_key), (holds.LIMIT_KEY, limit_key)):
             if key is not None:
                 self._apply.connection.execute(
                     "UPDATE jobs SET state = ?1, held_by = NULL WHERE id = (SELECT id FROM jobs"
@@ -381,7 +384,7 @@ class Queue(CompetingGroup):
             return
         self._schedule(job, None, job.attempt - 1)
         statement = "UPDATE jobs SET held_by = ? WHERE id = ?"
-        self._apply.connection.execute(statement, (tables.CONFLICT, job.id))
+        self._apply.connection.execute(statement, (holds.CONFLICT, job.id))
 
     def dead_letter(self, event: PendingEvent, error: str) -> None:
         """Dead-letter a job that its worker has failed permanently."""
@@ -455,7 +458,7 @@ class Queue(CompetingGroup):
                 "UPDATE jobs SET priority = ? WHERE id = ?", (job.priority, job.id)
             )
             rates.reorder(self._apply, job.id)
-            if is_new and job.held_by == tables.CONFLICT:  # its conflict queue has the old priority
+            if is_new and job.held_by == holds.CONFLICT:  # its conflict queue has the old priority
                 self.make_ready(job)
         if delay_ms is not None:
             self.reschedule(job, delay_ms)

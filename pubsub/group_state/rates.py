@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.group_state import fairness
+from pubsub.group_state import fairness, holds
 from tremula.jobs.states import HELD, READY
 from tremula.limits.events import INTEGER_MAX
 
@@ -104,7 +104,7 @@ class _Bucket:
         self.add_to_line(place, is_admitted=False)
         self._execute(
             "UPDATE jobs SET state = ?, held_by = ?, due_ms = NULL, leads = 1 WHERE id = ?",
-            (HELD, f"~{self._name}", place.job_id),
+            (HELD, holds.RATE_BUCKET + self._name, place.job_id),
         )
         if self._first_held(1) == [place]:
             self.wake()
@@ -219,8 +219,9 @@ def reorder(apply: Apply, job_id: int) -> None:
     """Move a job to the place for its new priority."""
     if found := _load(apply, job_id):
         bucket, place, is_admitted = found
-        if is_admitted is not None:
-            bucket.add_to_line(place, is_admitted=is_admitted)
+        is_in_line = is_admitted is not None
+        if is_in_line:
+            bucket.add_to_line(place, is_admitted=bool(is_admitted))
             bucket.wake()
 
 

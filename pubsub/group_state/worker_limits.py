@@ -16,13 +16,12 @@ from typing import Final
 import apsw
 import msgpack
 
+from pubsub.group_state import holds
 from tremula.jobs.routes import Routes
 from tremula.jobs.states import READY
 from tremula.limits.events import JOBS_DUE_MAX
 
-MARK: Final = "@"
-"""The prefix of a function's name in `held_by`."""
-_AFTER_MARK: Final = chr(ord(MARK) + 1)  # ends the range of values that start with MARK
+_AFTER_FUNCTIONS: Final = chr(ord(holds.FUNCTION) + 1)  # ends the range of those values
 _HELD: Final = "jobs INDEXED BY jobs_held WHERE group_id = ?1 AND held_by = ?2"
 _WAKE: Final = f"""
 UPDATE jobs SET state = {READY}, held_by = NULL WHERE id IN (
@@ -50,7 +49,7 @@ class WorkerLimits:
         """Return the `held_by` of a job whose function is at its limit, or None."""
         function = self._functions.find(job_name)
         if function in self.free and self.free[function] <= 0:
-            return MARK + function
+            return holds.FUNCTION + function
         return None
 
     def take(self, job_name: str, count: int = 1) -> None:
@@ -67,7 +66,7 @@ class WorkerLimits:
         for function in held_functions(self._connection, self._group_id):
             count = min(self.free.get(function, jobs_max), jobs_max, budget)
             if count > 0:
-                self._connection.execute(_WAKE, (self._group_id, MARK + function, count))
+                self._connection.execute(_WAKE, (self._group_id, holds.FUNCTION + function, count))
                 budget -= self._connection.changes()
 
     def _leased_counts(self, member: str) -> list[tuple[str, int]]:
@@ -85,16 +84,16 @@ class WorkerLimits:
 def held_functions(connection: apsw.Connection, group_id: int) -> Iterator[str]:
     """Yield the functions for which jobs are held."""
     query = "SELECT min(held_by) FROM jobs WHERE group_id = ? AND held_by > ? AND held_by < ?"
-    key = MARK
-    while key := connection.execute(query, (group_id, key, _AFTER_MARK)).get:
-        yield key.removeprefix(MARK)
+    key = holds.FUNCTION
+    while key := connection.execute(query, (group_id, key, _AFTER_FUNCTIONS)).get:
+        yield key.removeprefix(holds.FUNCTION)
 
 
 def first_turns(connection: apsw.Connection, group_id: int, priority: int) -> Iterator[int | None]:
     """Yield the next turn among each function's held jobs of a priority."""
     query = f"SELECT min(turn) FROM {_HELD} AND priority = ?3"
     for function in held_functions(connection, group_id):
-        yield connection.execute(query, (group_id, MARK + function, priority)).get
+        yield connection.execute(query, (group_id, holds.FUNCTION + function, priority)).get
 
 
 @lru_cache

@@ -17,6 +17,7 @@ from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_errors import store_error
 from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.queue import Queue
+from pubsub.job_extension import CancelRequest
 from pubsub.jobs import backfill
 from pubsub.jobs.queues import unknown_queue
 from tremula.events.event import JOB_CANCELLING, expand_meta
@@ -118,8 +119,10 @@ def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
     running: dict[Queue, set[int]] = {}
 
     def action(current_queue: Queue, job: JobRow) -> bool:
-        if grace_ms != 0 and (is_requested := _request_cancel(apply, job)) is not None:
-            return is_requested
+        if grace_ms != 0:
+            request = _request_cancel(apply, job)
+            if request is not CancelRequest.UNSUPPORTED:
+                return request is CancelRequest.NEW
         is_new = _mark_cancelled(apply, current_queue, job)
         if is_new and job.state == RUNNING:
             if apply.version < SHORTENED_TOGETHER_SINCE:
@@ -194,19 +197,16 @@ def report_progress(
 
 def cancel_one(apply: Apply, queue: Queue, job: JobRow) -> None:
     """Cancel a job. The worker of a running job gets the default grace period."""
-    if _request_cancel(apply, job) is not None:
+    if _request_cancel(apply, job) is not CancelRequest.UNSUPPORTED:
         return
     if _mark_cancelled(apply, queue, job) and job.state == RUNNING:
         competing_leases.shorten(apply, queue, {job.id}, apply.elapsed_ms + GRACE_MS)
 
 
-def _request_cancel(apply: Apply, job: JobRow) -> bool | None:
-    """Ask a workflow to end itself, and return whether that request is new.
-
-    Return None if the job has to be cancelled in the ordinary way.
-    """
+def _request_cancel(apply: Apply, job: JobRow) -> CancelRequest:
+    """Ask a workflow to end itself."""
     is_active = job.ended_ms is None and not job.is_cancelling
-    return apply.jobs.request_cancel(job.id) if is_active else None
+    return apply.jobs.request_cancel(job.id) if is_active else CancelRequest.UNSUPPORTED
 
 
 def _mark_cancelled(apply: Apply, queue: Queue, job: JobRow) -> bool:

@@ -26,6 +26,7 @@ from cluster.core.machine import key_events
 from cluster.core.machine.apply_context import ROW_VALUE_BYTES_MAX, ApplyContext
 from cluster.core.machine.corruption import storage_error
 from cluster.core.machine.indexed_records import RECORDS, report_bypass
+from cluster.core.machine.key_history.history import DELETED, NO_LEASE
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
 from pubsub.wall_clock import OFFSET
@@ -330,7 +331,7 @@ def store(
             (revision, version, expires_ms, value, row_id),
         )
     if history is not None:
-        history.record(apply, revision, key, lease or 0, row)
+        history.record(apply, revision, key, lease or NO_LEASE, row)
     if is_fed:
         old = (0, None) if row is None else (row[2], row[6])
         key_events.note(apply, key, "written", value, old, apply.meta)
@@ -454,7 +455,7 @@ def record_delete(
     if is_fed or apply.history is not None:
         row = row or apply.rows.get(key) or apply.execute(_SELECT_STORED, (key,)).get
     if apply.history is not None:
-        apply.history.record(apply, apply.revision + 1, key, None, row)
+        apply.history.record(apply, apply.revision + 1, key, DELETED, row)
     if is_fed and is_expired:
         key_events.note(apply, key, "expired", None, (row[2], row[6]), _SYSTEM_META)
     elif is_fed:

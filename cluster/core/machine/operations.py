@@ -153,7 +153,7 @@ def unpack(
                     RIGHTS_CHANGED, "the request's target changed after it was checked"
                 )
         own_leases_only = False
-        if fingerprint is not None and fingerprint < 0:
+        if fingerprint is not None and fingerprint < 0:  # see `with_own_leases_only`
             own_leases_only, fingerprint = True, ~fingerprint
         if (
             fingerprint is not None
@@ -170,6 +170,11 @@ def unpack(
         if traced is not None:
             return client_id, request_seq, name, args, traced or None, own_leases_only, key
     return Rejection("malformed", "an item of the operation has a wrong type or value")
+
+
+def with_own_leases_only(fingerprint: int) -> int:
+    """Return the logged fingerprint of a caller that may use only its own leases."""
+    return ~fingerprint
 
 
 def unseal(body: bytes) -> list[Any] | None:

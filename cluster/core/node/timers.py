@@ -116,7 +116,7 @@ class LeaderTimers:
         self._timers = all_timers()
         self._retention_due = 0.0  # on trio's clock
         self._due_times: list[tuple[LeaderTimer, int]] = []
-        self._due_times_index = -1  # the applied index at which they were read
+        self._due_times_index: int | None = None  # the applied index at which they were read
         self._pause = trio.CancelScope()
         self._poll_at: float | None = None  # the next poll if an idle pause is cut short
         self._leader_work = 0  # the last seen count of tasks that are due at once, such as replays

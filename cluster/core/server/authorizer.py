@@ -22,7 +22,7 @@ from cluster.core.machine.access import preconditions
 from cluster.core.machine.access.fingerprints import FINGERPRINTS_SINCE
 from cluster.core.machine.access.grants import ADMIN, Need, concealed, first_missing
 from cluster.core.machine.nesting import contents
-from cluster.core.machine.operations import PRECONDITIONS_SINCE
+from cluster.core.machine.operations import PRECONDITIONS_SINCE, with_own_leases_only
 from cluster.core.server.admission import Admission, Credentials, Rights
 from cluster.core.server.arguments import is_linearizable
 from cluster.core.server.faults import ContainFault
@@ -148,8 +148,7 @@ class Authorizer:
             return trace
         fingerprint = machine.fingerprints[self.admitted.principal]
         if self._own_only:
-            # A negative fingerprint tells apply that the caller may use only its own leases.
-            fingerprint = ~fingerprint
+            fingerprint = with_own_leases_only(fingerprint)
         return fingerprint if trace is None else [*trace, fingerprint]
 
     def with_preconditions(self, meta: LoggedMeta, name: str, args: list[Any]) -> LoggedMeta:

@@ -17,6 +17,7 @@ import apsw
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.key_history import history
+from cluster.core.machine.key_history.history import NEVER_COMPACTED
 from cluster.core.machine.operations import is_text
 from pubsub import history as ancestry
 from tremula.events.ancestry import Ancestor
@@ -63,7 +64,9 @@ def declare(
         revision = apply.emit(AUDIT_CHANGED, None, (node, "etcd.declare", node), apply.meta)
         history.restart(apply.connection, revision)
         if is_new:  # like a new etcd, it is empty at every earlier revision
-            apply.execute("UPDATE key_history_bounds SET floor = -1, intact_from = -1")
+            apply.execute(
+                "UPDATE key_history_bounds SET floor = ?1, intact_from = ?1", (NEVER_COMPACTED,)
+            )
         apply.reload_history()
     return True
 
@@ -83,7 +86,7 @@ def compact(apply: ApplyContext, revision: Any) -> list[int] | Rejection:
     return [recorder.head, apply.term]
 
 
-def raise_floor(apply: ApplyContext, floor: int, intact_from: int = -1) -> None:
+def raise_floor(apply: ApplyContext, floor: int, intact_from: int = NEVER_COMPACTED) -> None:
     """Raise the bounds of the history to at least these revisions."""
     apply.execute(
         "UPDATE key_history_bounds SET floor = max(floor, ?1), head_min = max(head_min, ?1),"
@@ -176,7 +179,7 @@ def trim(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
             (last,),
         )
         execute("DELETE FROM key_history WHERE revision <= ?", (last,))
-    raise_floor(apply, floor, shared + 1 if count else -1)
+    raise_floor(apply, floor, shared + 1 if count else NEVER_COMPACTED)
     return int(count)
 
 

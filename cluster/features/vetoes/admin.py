@@ -56,7 +56,7 @@ def veto_rules(context: ReadContext) -> object:
                 "reason": last[2],
                 "time_ms": machine.to_wall_ms(last[3]),
             },
-            "nodes": [node for node in status.nodes if node],
+            "nodes": [node for node in status.nodes if node != veto_state.BY_REQUEST],
             "by_request": veto_state.BY_REQUEST in status.nodes,
             "differing": [node or "a request" for node in status.differing],
         }

@@ -6,7 +6,6 @@ once, to the client that created it.
 A stored webhook has a `definition`, with the settings of a handler, and `contents`, with the
 secrets and templates that a configured handler would read from files. Each content is a list of
 `[text, expiry in ms or nil]`, newest first, because two secrets are valid during a rotation.
-`is_verified` is None if the receiver need not be verified.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ from hooks.replicated import handler_groups, owners
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from hooks.webhooks import signing, templating
 from hooks.webhooks import state as webhook_state
-from hooks.webhooks.state import StoredWebhook
+from hooks.webhooks.state import StoredWebhook, Verification
 from hooks.webhooks.stored_handlers import build_handler
 from pubsub import history
 from pubsub.consumer_groups import dead_letters
@@ -92,7 +91,7 @@ async def create(
     owner = given.get(owners.KEY)
     webhook_id = WEBHOOK_PREFIX + (name if owner is None else owners.qualified(owner, name))
     contents.setdefault(SECRET, [[_generate_secret(node, PREFIXES[signature]), None]])
-    is_verified = False if options.get("verify") else None
+    is_verified = Verification.PENDING if options.get("verify") else Verification.NOT_REQUIRED
     new = StoredWebhook(webhook_id, 1, given, contents, is_verified, 0, None)
     is_by_owner = _check_owner_settings(node, caller, {}, new)
     await _define(node, principal, "webhook.add", new, *([True] if is_by_owner else []))
@@ -130,10 +129,11 @@ async def update(
     merged = _merged(known.definition, given)
     verify = options.get("verify")
     is_verified = known.is_verified
-    if verify or (verify is None and is_verified and merged["url"] != known.definition["url"]):
-        is_verified = False
+    has_passed = is_verified is Verification.PASSED
+    if verify or (verify is None and has_passed and merged["url"] != known.definition["url"]):
+        is_verified = Verification.PENDING
     elif verify is False:
-        is_verified = None
+        is_verified = Verification.NOT_REQUIRED
     new = known._replace(
         version=known.version + 1,
         definition=merged,
@@ -178,7 +178,7 @@ async def enable(node: Node, principal: str, webhook: str, start: object) -> dic
     """
     known = _require_webhook(node, webhook)
     steps: list[tuple[str, list[object]]] = []
-    if known.is_verified is False:
+    if known.is_verified is Verification.PENDING:
         if problem := await _challenge(node, known):
             raise Rejected("webhook_unverified", problem)
         if start is not None:  # verifying enables it, and `hook.enable` would then not seek
@@ -408,7 +408,7 @@ async def _verify_receiver(node: Node, principal: str, committed: StoredWebhook)
     """Verify the receiver if the webhook requires it. Return the webhook's details, and why it is
     still unverified. The definition is committed, so a failure here must not fail the request."""
     known, problem = webhook_state.find(node.machine.connection, committed.id) or committed, None
-    if known.is_verified is False:
+    if known.is_verified is Verification.PENDING:
         try:
             if (problem := await _challenge(node, known)) is None:
                 await node.client.submit_as(

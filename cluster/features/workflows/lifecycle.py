@@ -23,7 +23,7 @@ from cluster.features.workflows import (
     table,
 )
 from cluster.features.workflows.table import Task
-from pubsub.job_extension import JobExtension
+from pubsub.job_extension import CancelRequest, JobExtension
 from tremula.events.event import Event
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
@@ -93,22 +93,19 @@ class Runs(JobExtension):
         """Record the outcome of a call in the journal of the run that has made it."""
         hook_calls.record_outcome(self._apply, *outcome)
 
-    def request_cancel(self, job_id: int) -> bool | None:
-        """Ask a run to clean up and end, and return whether that is new.
-
-        Return None for an ordinary job, which the queue cancels itself.
-        """
+    def request_cancel(self, job_id: int) -> CancelRequest:
+        """Ask a run to clean up and end. An ordinary job cannot."""
         connection = self._apply.connection
         run = table.find_run(connection, job_id)
         if run is None:
-            return None
+            return CancelRequest.UNSUPPORTED
         if run.cancellation:
-            return False
+            return CancelRequest.REPEATED
         run.cancellation = table.REQUESTED
         table.store(connection, run)
         journal.start_task(self._apply, Task.INTERRUPT, job_id)
         self._apply.wake_job_waiters(job_id)
-        return True
+        return CancelRequest.NEW
 
     def has_begun(self, job_id: int) -> bool:
         """Check whether a worker has begun this job as a run."""

@@ -31,7 +31,9 @@ GAP_ERROR: Final = (
 
 
 def load_index(apply: ApplyContext) -> None:
-    query = "SELECT DISTINCT pattern, key FROM workflow_waits WHERE pattern > ''"
+    query = (
+        f"SELECT DISTINCT pattern, key FROM workflow_waits WHERE pattern > '{table.SIGNAL_PATTERN}'"
+    )
     for pattern, key in apply.execute(query):
         apply.states[WaitIndex].add(pattern, key)
 

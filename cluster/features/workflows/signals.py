@@ -96,7 +96,9 @@ def _note_for_map(apply: ApplyContext, queue: str, workflow: str, name: str) -> 
 
 def _deliver(apply: ApplyContext, run_id: int, name: str, event: bytes) -> bool:
     """End the oldest wait for a signal. Return False if there is none."""
-    waiter = table.next_waiter(apply.connection, "", f"{run_id}/{name}", apply.revision + 1)
+    waiter = table.next_waiter(
+        apply.connection, table.SIGNAL_PATTERN, f"{run_id}/{name}", apply.revision + 1
+    )
     if waiter is None:
         return False
     entry = table.entry_at(apply.connection, waiter.run, waiter.number)

@@ -58,6 +58,8 @@ class Task(IntEnum):
 
 
 EVERYTHING: Final = 2**62  # above the number of any entry
+SIGNAL_PATTERN: Final = ""  # of a wait for a signal
+ANY_KEY: Final = ""  # of a wait for events, whatever their key
 
 SCHEMA: Final = f"""
 CREATE TABLE IF NOT EXISTS workflow_runs(

@@ -7,6 +7,7 @@ from typing import Any
 
 import apsw
 
+from cluster.features.workflows.table import ANY_KEY
 from pubsub.pattern_index import PatternIndex
 from tremula.events.event import topic_name
 from tremula.limits.events import TOPIC_MATCHES_CACHED_MAX
@@ -49,7 +50,7 @@ class WaitIndex:
             if (patterns := by_topic.get(event[0])) is None:
                 patterns = by_topic[event[0]] = self._patterns.matching(topic_name(event[0]))
             for pattern in patterns:
-                for key in (event[1], ""):
+                for key in (event[1], ANY_KEY):
                     if key in self.keys[pattern]:
                         found.setdefault((pattern, key), revision)
         return found

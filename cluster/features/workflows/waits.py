@@ -19,7 +19,7 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.features.workflows import details, journal, look_back, matching
 from cluster.features.workflows.details import CallDetails
-from cluster.features.workflows.table import EntryRow, RunRow
+from cluster.features.workflows.table import ANY_KEY, SIGNAL_PATTERN, EntryRow, RunRow
 from cluster.features.workflows.wait_index import WaitIndex
 from tremula.events.topics import validate_pattern, validate_topic
 from tremula.limits.events import DELAY_MS_MAX
@@ -141,10 +141,10 @@ def _register(
     entry.due_ms = None if timeout_ms is None else apply.steady_ms + timeout_ms
     for position, (kind, name, key, *_) in enumerate(sources):
         if kind == "event":
-            target = (name, key or "")
+            target = (name, key or ANY_KEY)
             apply.states[WaitIndex].add(*target)
         else:
-            target = ("", f"{entry.run}/{name}")
+            target = (SIGNAL_PATTERN, f"{entry.run}/{name}")
         apply.execute(
             "INSERT INTO workflow_waits VALUES(?, ?, ?, ?, ?, ?, ?)",
             (entry.run, entry.number, position, *target, apply.base_revision, apply.actor),

@@ -27,7 +27,7 @@ import apsw
 from cluster.core.machine.key_history import keys
 from cluster.core.machine.key_history.deferred import OLD_VALUE, SLICE_BYTES, DeferredValues
 from tremula.limits.events import REPLACED_BYTES_MAX
-from tremula.limits.keys import HISTORY_ROW_BYTES
+from tremula.limits.keys import HISTORY_ROW_BYTES, INTEGER_MAX
 from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
@@ -67,6 +67,9 @@ CREATE TABLE IF NOT EXISTS etcd_alarms(
 ) STRICT;
 """
 
+NEVER_COMPACTED: Final = -1  # the bounds of a history that reaches back to before any revision
+NO_LEASE: Final = 0
+DELETED: Final = None  # in the place of a change's lease
 OFF: Final = Rejection(
     "etcd_off",
     "no member has announced an etcd port yet: set [etcd] listen, and upgrade all members",
@@ -91,7 +94,7 @@ def since(revision: str) -> str:
 class Bounds(NamedTuple):
     """The revisions at which the keys can be read."""
 
-    floor: int  # the revision of the last compaction, or -1
+    floor: int  # the revision of the last compaction, or NEVER_COMPACTED
     head: int  # the revision of the newest change of a key, which headers carry
     intact_from: int  # at most `floor`: the rows from here on are not deleted yet
 
@@ -110,7 +113,7 @@ class KeyValue(NamedTuple):
     create_revision: int
     mod_revision: int
     version: int
-    lease: int  # 0 for none
+    lease: int  # or NO_LEASE
 
 
 class HistoryChange(NamedTuple):
@@ -181,9 +184,9 @@ class Recorder:
     def record(
         self, apply: RecorderContext, revision: int, key: str, lease: int | None, old: Any
     ) -> None:
-        """Record a put, or with `lease` None a delete. `old` is a `StoredRow` or None. Hot path."""
+        """Record a put or a delete. `old` is a `StoredRow` or None. Hot path."""
         self.head = head = self.shared or revision
-        if head != revision and lease is not None:
+        if head != revision and lease is not DELETED:
             insert = "INSERT INTO key_shared_revisions VALUES(?, ?)"
             self._connection.execute(insert, (revision, head))
         _, created, modified, version, _, old_lease, value = old or _NO_ROW
@@ -250,7 +253,7 @@ def read(
     if following is None:
         stored = bounds(connection)
         following = max(from_revision, 0 if stored is None else stored.head + 1)
-        given["before"] = 2**63 - 1
+        given["before"] = INTEGER_MAX
     else:
         given["before"] = following
     changes: list[HistoryChange] = []
@@ -261,7 +264,7 @@ def read(
             return changes, revision
         old_lease, old_value = old
         new = prev = None
-        if lease is not None:
+        if lease is not DELETED:
             new = KeyValue(name, value, created or revision, revision, (version or 0) + 1, lease)
         if old_value is not None:
             prev = KeyValue(name, old_value, created, modified, version, old_lease or 0)
