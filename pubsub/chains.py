@@ -18,7 +18,14 @@ from typing import Final, NamedTuple
 from pubsub.apply import Apply
 from tremula.events import sources
 from tremula.events.addressing import KEY_CHANGES
-from tremula.events.event import JOB_SUBMITTED, SYSTEM_TOPICS, Meta, compress_meta, expand_meta
+from tremula.events.event import (
+    JOB_SUBMITTED,
+    SYSTEM_TOPICS,
+    JobData,
+    Meta,
+    compress_meta,
+    expand_meta,
+)
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.limits.events import EFFECT_HOPS_MAX, NEW_CHAIN_DELAY_MS_MIN
 from tremula.values.arguments import is_count
@@ -89,7 +96,7 @@ class ChainReader:
 
     def check_hops(self) -> Rejection | None:
         """Reject the current operation if its chain is too long for its source."""
-        hops = expand_meta(self._apply.meta)[3]
+        _, _, _, hops, _ = expand_meta(self._apply.meta)
         if hops <= EFFECT_HOPS_MAX:
             return None
         source = sources.in_meta(self._apply.meta)
@@ -129,12 +136,13 @@ class ChainReader:
         event = self._apply.event_at(revision)
         if event is None:
             return None
+        is_job = event.topic == SYSTEM_TOPICS[JOB_SUBMITTED]
         return Ancestor(
             revision=revision,
             write=KeyChange.of(event.data).revision if event.topic == KEY_CHANGED else revision,
             topic=event.topic,
             key=event.key if event.topic in (*KEY_CHANGES, KEY_CHANGED) else None,
-            job_name=event.data[2] if event.topic == SYSTEM_TOPICS[JOB_SUBMITTED] else None,
+            job_name=event.data[JobData.NAME] if is_job else None,
             cause=event.causation_id,
             hops=event.hops,
             source=sources.in_meta(self._apply.meta_at(revision)),

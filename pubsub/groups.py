@@ -510,9 +510,10 @@ def _start_floor(apply: Apply, group: str, pattern: str, start: Any) -> int | Re
     if start == "earliest":
         return _floor_before(apply, group, pattern, oldest)
     if _is_time(start):
-        if start[1] > apply.wall_ms:
+        _, wall_ms = start
+        if wall_ms > apply.wall_ms:
             return apply.revision  # a future time starts at the next event
-        at = log.revision_at_or_after(apply.connection, start[1])
+        at = log.revision_at_or_after(apply.connection, wall_ms)
         return _floor_before(apply, group, pattern, at)
     if not is_count(start, 1) or start > apply.revision + 1:
         return malformed(

@@ -104,7 +104,8 @@ class EventLookup:
         ):
             oldest = next(iter(self._cache))
             del self._cache[oldest]
-            self._cached_bytes -= oldest[1]
+            _, oldest_bytes = oldest
+            self._cached_bytes -= oldest_bytes
         return cached
 
 
@@ -114,9 +115,12 @@ def batch_bytes(connection: apsw.Connection, revisions: Iterable[int]) -> int:
     for revision in sorted(revisions):
         if revision >= end:
             row: Any = connection.execute(_BATCH_OF, (revision,)).fetchone()
-            # These columns of `_BATCH_OF` are the first revision, the count and the size.
-            if row is not None and revision < (end := row[0] + row[1]):
-                size += row[4]
+            if row is None:
+                continue
+            first_revision, count, _, _, size_bytes = row
+            end = first_revision + count
+            if revision < end:
+                size += size_bytes
     return size
 
 

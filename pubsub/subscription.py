@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from pubsub.log import Compacted, has_gap
-from tremula.events.event import Event
+from tremula.events.event import Event, JobData
 from tremula.events.topics import Pattern
 from tremula.limits.events import BOOKMARK_REVISIONS, CREDITS_MAX, READ_BYTES_MAX
 
@@ -114,7 +114,7 @@ class Subscription:
             if (
                 matches(event.topic)
                 and (not prefix or (event.key or "").startswith(prefix))
-                and (queue is None or event.data[0] == queue)
+                and (queue is None or event.data[JobData.QUEUE] == queue)
             ):
                 if not left:
                     break

@@ -141,7 +141,9 @@ def page(
         (handler, before or (1 << 62), now_ms - DELIVERIES_AGE_MS_MAX, limit),
     )
     names = ("number", "revision", "attempt", "started_ms", "duration_ms")
-    found = [{**dict(zip(names, row, strict=False)), **msgpack.unpackb(row[5])} for row in rows]
+    found = [
+        {**dict(zip(names, row, strict=True)), **msgpack.unpackb(details)} for *row, details in rows
+    ]
     for each in found:
         if NEXT_RETRY in each and _was_retried(connection, handler, each):
             del each[NEXT_RETRY]
@@ -184,12 +186,13 @@ def _is_list(value: Any) -> bool:
 
 def _is_record(value: Any) -> bool:
     """Check that a list from a checkpoint has the fields of an `AttemptRecord`."""
+    if not _is_list(value) or len(value) != 6:
+        return False
+    *numbers, details, body = value
     return (
-        _is_list(value)
-        and len(value) == 6
-        and all(map(is_count, value[:4]))
-        and isinstance(value[4], dict)
-        and is_plain(value[4], _DETAILS_DEPTH)
-        and (value[5] is None or isinstance(value[5], bytes))
-        and len(msgpack.packb(value[4:])) <= DELIVERY_BYTES_MAX
+        all(map(is_count, numbers))
+        and isinstance(details, dict)
+        and is_plain(details, _DETAILS_DEPTH)
+        and (body is None or isinstance(body, bytes))
+        and len(msgpack.packb([details, body])) <= DELIVERY_BYTES_MAX
     )

@@ -81,8 +81,10 @@ def report(
     known = connection.execute("SELECT start, number FROM node_reports WHERE node = ?", (node,)).get
     if known is None and _count(connection, "node_reports") >= REPORTING_NODES_MAX:
         return Rejection("limit_exceeded", f"at most {REPORTING_NODES_MAX} nodes report")
-    if known is not None and known[0] == start and number <= known[1]:
-        return 0
+    if known is not None:
+        known_start, last_number = known
+        if start == known_start and number <= last_number:
+            return 0
     connection.execute("INSERT OR REPLACE INTO node_reports VALUES(?, ?, ?)", (node, start, number))
     event_data = tuple(data) if code == VETO_OVERRIDDEN else (node, *data)
     return apply.emit(code, None, event_data, apply.meta)

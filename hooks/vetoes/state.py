@@ -87,6 +87,15 @@ class Objection(NamedTuple):
     reason: str
 
 
+class LastObjection(NamedTuple):
+    """The newest objection of a rule."""
+
+    operation: str
+    about: str
+    reason: str
+    steady_ms: int
+
+
 class RuleStatus(NamedTuple):
     """A rule with its status and statistics, for listings."""
 
@@ -94,7 +103,7 @@ class RuleStatus(NamedTuple):
     enabled: bool
     refused: int
     passed: int
-    last: tuple[str, str, str, int] | None
+    last: LastObjection | None
     nodes: tuple[str, ...]  # the nodes whose files define it, and BY_REQUEST
     differing: tuple[str, ...]  # those whose definition differs from the active one
 
@@ -131,7 +140,7 @@ def listing(connection: apsw.Connection) -> list[RuleStatus]:
                 enabled=bool(enabled),
                 refused=refused,
                 passed=passed,
-                last=None if last is None else tuple(msgpack.unpackb(last)),
+                last=None if last is None else LastObjection(*msgpack.unpackb(last)),
                 nodes=tuple(node for node, _ in at),
                 differing=tuple(node for node, other in at if other != packed),
             )

@@ -10,6 +10,7 @@ from hooks.configuration.webhook_settings import Form
 from hooks.webhooks import templating
 from tremula.events import cloudevents
 from tremula.events.ancestry import event_id
+from tremula.events.event import PublishedData
 from tremula.runtime.api.delivery import Delivery
 from tremula.values import exact_json
 
@@ -117,7 +118,7 @@ def _binary(delivery: Delivery, cluster_id: str, gateway: str | None) -> Request
     structured = _cloud_event(delivery, cluster_id, gateway)
     headers, body = cloudevents.to_binary(cloudevents.from_structured(structured))
     if not (gateway or delivery.event.is_system):
-        body = delivery.event.data[0]  # byte for byte as published
+        body = delivery.event.data[PublishedData.PAYLOAD]  # byte for byte as published
     content_type = headers.pop("content-type", None)
     if content_type is None and not isinstance(structured.get("data"), str | None):
         content_type = _JSON  # the event has no content type, but receivers need one to parse JSON

@@ -284,9 +284,11 @@ class _Fetch:
         """Check whether a waiting event is still in the log."""
         connection = self._apply.connection
         row = connection.execute(_BATCH_OF, (revision,)).fetchone()
-        if row is None or revision >= row[0] + row[1]:
+        if row is None:
             return False
-        first_revision, _, size_bytes = row
+        first_revision, count, size_bytes = row
+        if revision >= first_revision + count:
+            return False
         scanned[first_revision] = size_bytes
         batch = self._apply.summaries.of_batch(connection, first_revision, size_bytes)
         return batch[revision - first_revision] is not None

@@ -87,10 +87,16 @@ def settle(
         return tables.reject_not_competing(apply.connection, group)
     if acks:
         return _complete_all(apply, row, member, acks)
-    if not isinstance(row, Queue) and any(i[2] == "ack" and i[3] is not None for i in items):
+    if not isinstance(row, Queue) and any(
+        verdict == "ack" and result is not None for _, _, verdict, result in items
+    ):
         return malformed("ack: only jobs have a result")
     leases = _Leases(apply, row, member)
-    verdicts = {item[0]: steps for item in items if (steps := verdict_steps(item[2], item[3]))}
+    verdicts = {
+        revision: steps
+        for revision, _, verdict, argument in items
+        if (steps := verdict_steps(verdict, argument))
+    }
     if problem := check_cost(apply, units, verdicts, set(leases.dying(items))):
         return problem
     refused = _apply_verdicts(apply, row, leases, items, units, traceparents)
@@ -394,7 +400,7 @@ def _parse_effects(
     traceparents: dict[int, str] = {}
     if not effects:
         return units, traceparents
-    acked = {item[0]: None for item in items if item[2] == "ack"}
+    acked = {revision: None for revision, _, verdict, _ in items if verdict == "ack"}
     for effect in effects:
         if not isinstance(effect, list | tuple) or not (
             len(effect) == 2 or is_traced(apply, effect, 3)

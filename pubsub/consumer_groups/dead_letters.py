@@ -28,7 +28,7 @@ from pubsub.group_state.failed_changes import FailedChange
 from pubsub.group_state.group_tables import Group, unknown_group
 from pubsub.group_state.queue import Queue
 from tremula.events.addressing import KEY_CHANGES, redelivery_meta, redriven_data
-from tremula.events.event import GROUP_EVENT_REDRIVEN, Event
+from tremula.events.event import GROUP_EVENT_REDRIVEN, Event, PublishedData
 from tremula.events.topics import compiled
 from tremula.groups.failures import Failure
 from tremula.limits.events import DEAD_LETTER_COPIES_BYTES_MAX, READ_ROWS_MAX, REDRIVE_BYTES_MAX
@@ -63,7 +63,7 @@ def edit(
         )
     if job_tables.edit(apply.connection, row.id, revision, payload, content_type, headers):
         return True
-    data = (payload, content_type, headers, *event.data[3:])
+    data = (payload, content_type, headers, *event.data[PublishedData.SCHEMA_VERSION :])
     edited = EventCopy(event._replace(data=data), copy.redrives, True)
     if dead_letter_copies.replace(apply.connection, row.id, revision, edited):
         return True

@@ -43,16 +43,13 @@ def parse_dead_letters(apply: Apply, value: Any) -> list[DeadLetter] | None:
     letters: list[DeadLetter] = []
     fields_max = 4 if apply.version >= REPORTED_SINCE else 3
     for each in value:
-        if not (
-            isinstance(each, _LISTS)
-            and 3 <= len(each) <= fields_max
-            and is_count(each[0])
-            and is_count(each[1])
-            and isinstance(each[2], str)
-        ):
+        if not (isinstance(each, _LISTS) and 3 <= len(each) <= fields_max):
             return None
-        reported = failures.parse(each[3], apply.wall_ms) if len(each) > 3 else ()
+        revision, attempts, error, *optional = each
+        if not (is_count(revision) and is_count(attempts) and isinstance(error, str)):
+            return None
+        reported = failures.parse(optional[0], apply.wall_ms) if optional else ()
         if reported is None:
             return None
-        letters.append(DeadLetter(each[0], each[1], each[2], reported))
+        letters.append(DeadLetter(revision, attempts, error, reported))
     return letters

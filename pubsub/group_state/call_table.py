@@ -96,7 +96,8 @@ def end(connection: apsw.Connection, outcome: list[Any], kept_until_ms: int) -> 
         "UPDATE calls SET status = ?2, payload = ?3, content_type = ?4, due_ms = ?5 WHERE id = ?1",
         (*outcome, kept_until_ms),
     )
-    add_to_totals(connection, 0, len(outcome[2]))
+    _, _, payload, _ = outcome
+    add_to_totals(connection, 0, len(payload))
 
 
 def delete(connection: apsw.Connection, call_ids: list[int], size: int) -> None:

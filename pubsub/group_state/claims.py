@@ -20,4 +20,5 @@ class Claims:
     def add(self, event: PendingFields) -> None:
         self.events.append(event)
         self.jobs_left -= 1
-        self.bytes_left -= event[2]  # its size
+        _, _, size_bytes, _ = event
+        self.bytes_left -= size_bytes

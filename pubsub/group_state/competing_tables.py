@@ -186,10 +186,11 @@ class CompetingGroup:
         """Complete several events. Hot path."""
         self.completed += len(events)
         # Only events after their first attempt can have recorded failures.
-        if failed := [event[0] for event in events if event[1] > 1]:
+        if failed := [revision for revision, attempt, _, _ in events if attempt > 1]:
             self._forget_failures(failed)
         for event in events:
-            if event[3] is not None:  # it has an order key
+            _, _, _, order_key = event
+            if order_key is not None:
                 self.advance_key(PendingEvent(*event))
 
     def record_failure(self, event: PendingEvent, error: str, delay_ms: int | None = None) -> None:

@@ -90,6 +90,7 @@ def validate(
     """
     if apply.version < SINCE:
         return _released_validate(apply, events, check, writes)
+    _, check_args = check
     revision = min(events)  # a batch that runs again may have newer events
     has_reservations, is_contender = (False, False) if is_uncontended else _look_up(apply, events)
     overtaken: set[tuple[int, str]] = set()
@@ -98,13 +99,13 @@ def validate(
             for holder in sorted(reservations.holders(apply.connection, key, apply.elapsed_ms)):
                 if holder.revision < revision:
                     if member is not None:
-                        _wait_for(apply, member, key, holder, check[1])
+                        _wait_for(apply, member, key, holder, check_args)
                     detail = f'the key "{key}" is reserved for an older transaction'
                     return Rejection(read_sets.RESERVED, detail)
                 overtaken.add((holder.revision, holder.source))
     result: Rejection | None = apply.run(*check)
     if result is not None and result.code == read_sets.CONFLICT:
-        _on_conflict(apply, _describe_conflict(apply, revision, *check[1]), writes, member)
+        _on_conflict(apply, _describe_conflict(apply, revision, *check_args), writes, member)
         return result
     if is_contender:
         source = _source(apply)
@@ -113,7 +114,8 @@ def validate(
     for newer, source in sorted(overtaken):  # losing to an older transaction causes no cooldown
         conflict_queues.on_released(apply, reservations.release(apply, source, [newer]))
     if member is not None and result is None:
-        conflict_queues.leave(apply, member, _updated(map(_span_of, check[1][0]), writes))
+        reads, *_ = check_args
+        conflict_queues.leave(apply, member, _updated(map(_span_of, reads), writes))
     return result
 
 
@@ -203,9 +205,10 @@ def _on_conflict(apply: Apply, conflict: Conflict, writes: Any, member: Member |
 
 def _wait_for(apply: Apply, member: Member, key: str, holder: Holder, check: Sequence[Any]) -> None:
     """Queue a job or step behind a reservation. The arguments of its check are not validated."""
-    reserve_ms = min(check[1], RESERVATION_MS_MAX) if len(check) > 1 and is_count(check[1]) else 0
-    reads = check[0] if check and read_sets.are_reads(check[0]) else ()
-    spans = [*map(_span_of, reads)]
+    padded: list[Any] = [*check, None, None]
+    reads, requested_ms, *_ = padded
+    reserve_ms = min(requested_ms, RESERVATION_MS_MAX) if is_count(requested_ms) else 0
+    spans = [*map(_span_of, reads)] if read_sets.are_reads(reads) else []
     reserved = {span for span in spans if span.contains_any([key])}
     conflict = Conflict(_source(apply), member.job, reserve_ms, set(), reserved, _first_read(spans))
     _join(apply, member, holder.start, conflict, blocked_ms=holder.until_ms - apply.elapsed_ms)

@@ -106,7 +106,8 @@ def event_details(connection: apsw.Connection, group_id: int, revision: int) -> 
         (group_id, revision),
     ).fetchone()
     if row is not None:
-        return EventDetails(row[0], row[1], bool(row[2]), *row[3:])
+        original_revision, redrives, is_edited, *rest = row
+        return EventDetails(original_revision, redrives, bool(is_edited), *rest)
     copy = _without_copy(connection, group_id, revision)
     if copy is None:
         return None

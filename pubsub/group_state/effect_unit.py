@@ -153,7 +153,8 @@ def _chain_of_job(apply: Apply, job_id: int, submission: Meta | None) -> tuple[i
         (job_id,),
     ).get
     if row is None:
-        return expand_meta(submission)[3], None
+        _, _, _, hops, _ = expand_meta(submission)
+        return hops, None
     group, name, hops = row
     if sources.in_meta(submission) == sources.of_hook(name):  # a hook that runs in jobs
         return hops, sources.of_hook(name)
@@ -187,8 +188,8 @@ def _run_unit(
 
 def _reads_problem(apply: Apply, check: Any) -> Rejection | None:
     """Reject a read set whose values are too large to compare. Hot path."""
-    # `check` is `[operation, [reads, ...]]`.
-    reads = check[1][0] if check[1] else ()
+    _, args = check
+    reads = args[0] if args else ()
     if not isinstance(reads, _LISTS) or len(reads) <= _UNMEASURED_OPERATIONS_MAX:
         return None
     if (size := apply.replaced_bytes([check])) <= REPLACED_BYTES_MAX:

@@ -70,7 +70,10 @@ def load(connection: apsw.Connection, group_id: int, revision: int) -> FailedCha
         " WHERE revision = ? AND group_id = ?",
         (revision, group_id),
     ).fetchone()
-    return None if row is None else FailedChange(row[0], row[1], bool(row[2]), bool(row[3]))
+    if row is None:
+        return None
+    key, original_revision, is_superseded, is_forced = row
+    return FailedChange(key, original_revision, bool(is_superseded), bool(is_forced))
 
 
 def store(connection: apsw.Connection, group_id: int, revision: int, change: FailedChange) -> None:
@@ -165,7 +168,8 @@ def sweep(connection: apsw.Connection, group_id: int) -> None:
 def _is_handled_change(item: Any) -> bool:
     if not isinstance(item, list | tuple) or len(item) != 3:
         return False
-    return is_count(item[0]) and isinstance(item[1], str) and is_count(item[2])
+    revision, key, original_revision = item
+    return is_count(revision) and isinstance(key, str) and is_count(original_revision)
 
 
 # --- the jobs of handlers ---

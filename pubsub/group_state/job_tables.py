@@ -190,10 +190,7 @@ class JobRow(NamedTuple):
     order_key: str | None
     limit_key: str | None
     limit_jobs: int
-    # What blocks a held job: "=" and its order key, "#" and its concurrency key, "~" and the bucket
-    # of its rate, ">" and the id of another debounced job, "@" and a function at its limit, or
-    # "expired". See also `CONFLICT`.
-    held_by: str | None
+    held_by: str | None  # see `holds`
     unique_key: str | None
     submitted_ms: int
     started_ms: int | None
@@ -486,7 +483,7 @@ def delete(connection: apsw.Connection, group_id: int, job_ids: Iterable[int]) -
     connection.execute(
         "UPDATE job_queues SET jobs = jobs - ?, bytes = bytes - ?, ended = ended - ?"
         " WHERE group_id = ?",
-        (len(rows), sum(row[0] for row in rows), sum(row[1] for row in rows), group_id),
+        (len(rows), sum(size for size, _ in rows), sum(ended for _, ended in rows), group_id),
     )
 
 

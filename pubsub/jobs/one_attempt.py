@@ -4,7 +4,7 @@ import apsw
 
 from pubsub.group_state import group_settings
 from pubsub.group_state.group_tables import load_group
-from tremula.events.event import Event
+from tremula.events.event import Event, PublishedData, with_field
 from tremula.jobs.states import MAX_ATTEMPTS_HEADER
 
 
@@ -15,6 +15,5 @@ def has_one_attempt(connection: apsw.Connection, group: str) -> bool:
 
 def with_one_attempt(job: Event) -> Event:
     """Return the job with that option, unless it has its own."""
-    payload, content_type, _, *rest = job.data
     headers = {MAX_ATTEMPTS_HEADER: "1", **job.headers}
-    return job._replace(data=(payload, content_type, headers, *rest))
+    return job._replace(data=with_field(job.data, PublishedData.HEADERS, headers))

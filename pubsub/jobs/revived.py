@@ -4,7 +4,7 @@ import json
 
 import apsw
 
-from tremula.events.event import Event
+from tremula.events.event import Event, PublishedData, with_field
 from tremula.jobs.states import REVIVED_HEADER
 
 
@@ -20,5 +20,5 @@ def revived_versions(connection: apsw.Connection, job_ids: list[int]) -> set[obj
 
 
 def mark_revived(job: Event) -> Event:
-    payload, content_type, _, *rest = job.data
-    return job._replace(data=(payload, content_type, {**job.headers, REVIVED_HEADER: "1"}, *rest))
+    headers = {**job.headers, REVIVED_HEADER: "1"}
+    return job._replace(data=with_field(job.data, PublishedData.HEADERS, headers))

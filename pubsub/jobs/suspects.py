@@ -3,20 +3,20 @@
 import apsw
 
 from pubsub.group_state import group_settings
-from tremula.events.event import Event
+from tremula.events.event import Event, PublishedData, with_field
 from tremula.jobs.states import MAX_ATTEMPTS_HEADER, SUSPECT_HEADER
 
 
 def mark_suspect(connection: apsw.Connection, job: Event, attempt: int) -> Event:
     """Return the job with SUSPECT_HEADER exactly if it is one. This only reads. Hot path."""
     is_suspect = attempt > 1 and _is_suspect(connection, job, attempt)
-    payload, content_type, given, *rest = job.data
+    given = job.data[PublishedData.HEADERS]
     if is_suspect == (SUSPECT_HEADER in (given or ())):
         return job
     headers = {name: text for name, text in job.headers.items() if name != SUSPECT_HEADER}
     if is_suspect:
         headers[SUSPECT_HEADER] = "1"
-    return job._replace(data=(payload, content_type, headers, *rest))
+    return job._replace(data=with_field(job.data, PublishedData.HEADERS, headers))
 
 
 def _is_suspect(connection: apsw.Connection, job: Event, attempt: int) -> bool:

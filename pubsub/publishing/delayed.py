@@ -19,7 +19,7 @@ from pubsub import chains
 from pubsub.apply import Apply
 from pubsub.group_state import timer_table
 from pubsub.wall_clock import OFFSET, correction_at
-from tremula.events.event import GROUP_TIMER_FIRED
+from tremula.events.event import GROUP_TIMER_FIRED, PublishedData
 from tremula.limits.events import (
     DELAYED_BYTES_MAX,
     DELAYED_EVENTS_MAX,
@@ -125,7 +125,7 @@ def publisher_and_payload(
     if event is None:
         return None
     data, meta = msgpack.unpackb(event)
-    return meta[0] if meta else None, data[0]
+    return meta[0] if meta else None, data[PublishedData.PAYLOAD]
 
 
 def cancel(apply: Apply, delayed_id: Any) -> bool | Rejection:

@@ -21,7 +21,7 @@ from hooks.configuration.terms import ExecutionMode
 from hooks.replicated.switches import FAILED_FOR_LONG
 from tremula.events.addressing import CALLED, TIMER_FIRED
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
-from tremula.events.event import Event
+from tremula.events.event import Event, PublishedData
 from tremula.events.key_changes import KEY_CHANGED
 from tremula.events.topics import pattern_covers, patterns_overlap, split_patterns
 
@@ -74,8 +74,7 @@ def needs_for_event(event: Event) -> Needs:
 
 def needs_for_job(job: Event) -> Needs:
     """Return the needs for reading the event inside a job that a handler submitted."""
-    _payload, content_type, *_ = job.data
-    if content_type != EVENT_TYPE:
+    if job.data[PublishedData.CONTENT_TYPE] != EVENT_TYPE:
         return ()
     try:
         return needs_for_event(delivery_of(job)[0].event)

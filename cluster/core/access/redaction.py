@@ -39,7 +39,7 @@ from pubsub import log
 from pubsub.consumer_groups import dead_letters
 from pubsub.group_state import job_tables as tables
 from tremula.errors import Rejected, TremulaError
-from tremula.events.event import Event
+from tremula.events.event import Event, PublishedData
 from tremula.events.packed_events import PackedEvents
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.protocol import prefix_range
@@ -145,18 +145,18 @@ def _fetched(result: list[Any], request: Redacting) -> Any:
         if has_jobs:
             if event.causation_id is not None and not _may_read_origin(event.revision, request):
                 return False
-            return event.data[1] != EVENT_TYPE or request.allows(needs_for_job(event))
+            content_type = event.data[PublishedData.CONTENT_TYPE]
+            return content_type != EVENT_TYPE or request.allows(needs_for_job(event))
         return may_read(event.topic)
 
-    # The result is `[token, deadline_ms, [[attempt, event], ...], ...]`.
-    items = result[2]
+    token, deadline_ms, items, *rest = result
     if items and isinstance(items[0], PackedEvents):
         if all(may_read(topic) for each in items for topic in each.topics()):
             return result
         items = [[each.attempt, event] for each in items for event in each.decode(Event)]
-    # A redelivery has the original event as its third item.
+    # An item is `[attempt, event]`. A redelivery has the original event as its third item.
     leased = [item for item in items if is_readable(item[2] if len(item) > 2 else item[1])]
-    return [*result[:2], leased, *result[3:]]
+    return [token, deadline_ms, leased, *rest]
 
 
 def _dead_letter(letter: Row, request: Redacting) -> Row:

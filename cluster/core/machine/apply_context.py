@@ -39,7 +39,15 @@ ROW_VALUE_BYTES_MAX: Final = 1024
 """The limits of the cache of recently used keys: at most 20 MiB."""
 
 StoredRow = tuple[int, int, int, int, int | None, int | None, bytes]
-"""`(id, create_revision, mod_revision, version, expires_ms, lease, value)`."""
+"""A plain tuple, because each put makes one. These are its positions:"""
+ROW_ID: Final = 0
+CREATE_REVISION: Final = 1
+MOD_REVISION: Final = 2
+KEY_VERSION: Final = 3
+EXPIRES_MS: Final = 4
+LEASE: Final = 5
+VALUE: Final = 6
+
 Admitted = tuple[str, Any, Callable[[], None] | None]
 """The operation to apply, its arguments, and what to do first unless the request is a retry."""
 Gate = Callable[["ApplyContext", str, list[Any]], Admitted | Rejection]
@@ -157,7 +165,7 @@ class ApplyContext(Apply):
     def cache_row(self, key: str, row: StoredRow) -> None:
         """Cache the new row of `key`. Hot path."""
         rows = self.rows
-        if len(row[6]) > ROW_VALUE_BYTES_MAX:  # the value
+        if len(row[VALUE]) > ROW_VALUE_BYTES_MAX:
             rows.pop(key, None)
             return
         if len(rows) >= ROWS_MAX:

@@ -13,19 +13,23 @@ _CHANGES: Final = ("added_learner", "added_voter", "promoted", "removed", "moved
 
 
 def leader_problem(items: list[Any]) -> Rejection | None:
-    """Validate `[leader, voters, learners]`."""
-    if len(items) != 3 or not (_is_name(items[0]) and _is_names(items[1], items[2])):
-        return malformed("no-op: expected a leader, voters and learners")
-    return None
+    """Validate the items of a leader's first entry."""
+    match items:
+        case [leader, voters, learners] if _is_name(leader) and _is_names(voters, learners):
+            return None
+    return malformed("no-op: expected a leader, voters and learners")
 
 
 def membership_problem(items: list[Any]) -> Rejection | None:
-    """Validate `[change, node, address, members]`."""
-    if len(items) != 4 or not (items[0] in _CHANGES and _is_name(items[1]) and _is_text(items[2])):
-        return malformed("membership: expected a change, a node, an address and members")
-    if items[3].__class__ is not list or not all(map(_is_member, items[3])):
-        return malformed("membership: a member is [name, uid, address, role]")
-    return None
+    """Validate the items of a membership entry."""
+    match items:
+        case [change, node, address, members] if (
+            change in _CHANGES and _is_name(node) and _is_text(address)
+        ):
+            if members.__class__ is list and all(map(_is_member, members)):
+                return None
+            return malformed("membership: a member is [name, uid, address, role]")
+    return malformed("membership: expected a change, a node, an address and members")
 
 
 def _is_text(value: Any) -> bool:
@@ -41,9 +45,7 @@ def _is_names(*lists: Any) -> bool:
 
 
 def _is_member(value: Any) -> bool:
-    return (
-        value.__class__ is list
-        and len(value) == 4
-        and _is_names(value)
-        and value[3] in ("voter", "learner")
-    )
+    match value:
+        case [_name, _uid, _address, "voter" | "learner"]:
+            return _is_names(value)
+    return False

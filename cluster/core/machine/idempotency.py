@@ -36,6 +36,7 @@ from cluster.core.machine.sessions import FORGOTTEN, NEW
 from pubsub.group_state import call_table
 from pubsub.publishing import delayed, message_ids
 from tremula.events.calls import STATUSES
+from tremula.events.event import PublishedData
 from tremula.limits.keys import (
     IDEMPOTENCY_EXPIRED_BYTES_MAX,
     IDEMPOTENCY_EXPIRED_MAX,
@@ -457,7 +458,7 @@ def _publisher_and_payload(
     if kind == message_ids.DELAYED:
         return delayed.publisher_and_payload(apply.connection, known)
     event = apply.event_at(known)
-    return None if event is None else (event.actor, event.data[0])
+    return None if event is None else (event.actor, event.data[PublishedData.PAYLOAD])
 
 
 def _has_text(result: Any) -> bool:

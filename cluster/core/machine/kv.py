@@ -23,7 +23,16 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from cluster.core.machine import key_events
-from cluster.core.machine.apply_context import ROW_VALUE_BYTES_MAX, ApplyContext
+from cluster.core.machine.apply_context import (
+    EXPIRES_MS,
+    KEY_VERSION,
+    LEASE,
+    MOD_REVISION,
+    ROW_ID,
+    ROW_VALUE_BYTES_MAX,
+    VALUE,
+    ApplyContext,
+)
 from cluster.core.machine.corruption import storage_error
 from cluster.core.machine.indexed_records import RECORDS, report_bypass
 from cluster.core.machine.key_history.history import DELETED, NO_LEASE
@@ -109,9 +118,10 @@ class KeyRow(NamedTuple):
 
     @property
     def lease(self) -> int | None:
-        return next(iter(self[6:]), None)
+        return next(iter(self[_ROW_LEASE:]), None)
 
 
+_ROW_LEASE: Final = 6  # its position in a `KeyRow`
 _new = tuple.__new__  # a third of the time that the constructor of a named tuple takes
 
 
@@ -121,7 +131,7 @@ def get(connection: apsw.Connection, key: str) -> KeyRow | None:
         row = connection.execute(_SELECT + "key = ?", (key,)).fetchone()
     except apsw.Error as error:
         raise storage_error(connection.filename, error) from error
-    return None if row is None else _new(KeyRow, row if row[6] else row[:6])
+    return None if row is None else _new(KeyRow, row if row[_ROW_LEASE] else row[:_ROW_LEASE])
 
 
 def over_ms(steady_ms: int, version: int) -> int:
@@ -211,7 +221,7 @@ def range_(
             if len(rows) >= limit or (rows and size > bytes_max):
                 cursor.close()
                 return rows, True
-            rows.append(_new(KeyRow, row if row[6] else row[:6]))
+            rows.append(_new(KeyRow, row if row[_ROW_LEASE] else row[:_ROW_LEASE]))
     except apsw.Error as error:
         raise storage_error(connection.filename, error) from error
     return rows, False
@@ -285,27 +295,24 @@ def store(
     """Apply a put whose arguments are valid. Hot path.
 
     With `keep_ttl`, `ttl_ms` and `lease` apply only to a new key. Any other keeps its own.
-
-    `row` is the old `(id, create_revision, mod_revision, version, expires_ms, lease, value)`. It
-    lacks the value unless that is cached or needed.
     """
     row, history = apply.rows.get(key), apply.history
     is_fed = apply.fed_prefixes and key.startswith(apply.fed_prefixes)
     if row is None:
         select = _SELECT_STORED if is_fed or history is not None else _SELECT_WITHOUT_VALUE
         row = apply.execute(select, (key,)).get
-    is_kept = keep_ttl and row is not None and not _is_expired(apply, row[4])
+    is_kept = keep_ttl and row is not None and not _is_expired(apply, row[EXPIRES_MS])
     if is_kept:
-        ttl_ms = None if row[4] is None else row[4] - apply.steady_ms
-        lease = row[5]  # it may be another owner's, or have expired
+        ttl_ms = None if row[EXPIRES_MS] is None else row[EXPIRES_MS] - apply.steady_ms
+        lease = row[LEASE]  # it may be another owner's, or have expired
     if lease is not None:
         for check in plugins().check_kept if is_kept else plugins().check_attach:
-            if problem := check(apply, lease, None if row is None else row[0], len(value)):
+            if problem := check(apply, lease, None if row is None else row[ROW_ID], len(value)):
                 return problem
-    if row is not None and row[4] is not None and _is_expired(apply, row[4]):
+    if row is not None and row[EXPIRES_MS] is not None and _is_expired(apply, row[EXPIRES_MS]):
         if expected:
             return _mismatch(key, expected, 0)
-        _expire_key(apply, key, row[0], row[2], row[3], row[4])
+        _expire_key(apply, key, row[ROW_ID], row[MOD_REVISION], row[KEY_VERSION], row[EXPIRES_MS])
         row = None
     expires_ms = wall_ms = None
     if ttl_ms is not None:
@@ -322,7 +329,7 @@ def store(
         )
         row_id = apply.connection.last_insert_rowid()
     else:
-        row_id, create_revision, previous_revision, version, _, old_lease = row[:6]
+        row_id, create_revision, previous_revision, version, _, old_lease = row[:VALUE]
         if expected is not None and expected != previous_revision:
             return _mismatch(key, expected, previous_revision)
         version += 1
@@ -333,7 +340,7 @@ def store(
     if history is not None:
         history.record(apply, revision, key, lease or NO_LEASE, row)
     if is_fed:
-        old = (0, None) if row is None else (row[2], row[6])
+        old = (0, None) if row is None else (row[MOD_REVISION], row[VALUE])
         key_events.note(apply, key, "written", value, old, apply.meta)
     apply.cache_row(key, (row_id, create_revision, revision, version, expires_ms, lease, value))
     data: tuple[Any, ...] = (value, create_revision, version, previous_revision, wall_ms)
@@ -404,23 +411,22 @@ def remove(
 ) -> int | Rejection:
     """Apply a delete whose arguments are valid. `reason` is passed to `on_key_detached`."""
     execute = apply.execute
-    # `row` is `(id, create_revision, mod_revision, version, expires_ms, lease)`.
     row = execute(_SELECT_WITHOUT_VALUE, (key,)).get
-    if row is not None and _is_expired(apply, row[4]):
+    if row is not None and _is_expired(apply, row[EXPIRES_MS]):
         row = None  # `kv.expire` deletes it and emits the event
-    found = 0 if row is None else row[2]
+    found = 0 if row is None else row[MOD_REVISION]
     if expected is not None and expected != found:
         return _mismatch(key, expected, found)
     if row is None:
         return 0
     record_delete(apply, key)
-    execute("DELETE FROM kv WHERE id = ?", (row[0],))
+    execute("DELETE FROM kv WHERE id = ?", (row[ROW_ID],))
     apply.rows.pop(key, None)
-    revision = apply.emit(KV_DELETE_COMMITTED, key, row[2:4], apply.meta)
+    revision = apply.emit(KV_DELETE_COMMITTED, key, (found, row[KEY_VERSION]), apply.meta)
     if RECORDS in key:
         report_bypass(apply, key)
-    if row[5] is not None:
-        _detach(apply, key, row[0], reason)
+    if row[LEASE] is not None:
+        _detach(apply, key, row[ROW_ID], reason)
     return revision
 
 
@@ -457,9 +463,9 @@ def record_delete(
     if apply.history is not None:
         apply.history.record(apply, apply.revision + 1, key, DELETED, row)
     if is_fed and is_expired:
-        key_events.note(apply, key, "expired", None, (row[2], row[6]), _SYSTEM_META)
+        key_events.note(apply, key, "expired", None, (row[MOD_REVISION], row[VALUE]), _SYSTEM_META)
     elif is_fed:
-        key_events.note(apply, key, "deleted", None, (row[2], row[6]), apply.meta)
+        key_events.note(apply, key, "deleted", None, (row[MOD_REVISION], row[VALUE]), apply.meta)
 
 
 def expire(

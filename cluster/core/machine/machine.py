@@ -342,12 +342,12 @@ class Machine:
         if items is None:
             apply.begin(index, self.steady_ms, self.elapsed_ms, self.revision)
             return [malformed("the entry is not in Tremula's format")] if command[1:] else []
+        version, steady_ms, elapsed_ms, *fields = items
         # Both clocks are monotonic in the state, whatever the leaders' timestamps were.
-        # `items` is `[version, steady_ms, elapsed_ms, *fields]`.
-        steady_ms = max(self.steady_ms, items[1])
-        elapsed_ms = max(self.elapsed_ms, items[2])
+        steady_ms = max(self.steady_ms, steady_ms)
+        elapsed_ms = max(self.elapsed_ms, elapsed_ms)
         apply.begin(index, steady_ms, elapsed_ms, self.revision)
-        version = apply.version = self._sessions.version = items[0]
+        apply.version = self._sessions.version = version
         if kind != REGULAR or version > self.entry_version or apply.gate is not None:
             self.changed_metadata = True
         if version > self.entry_version:
@@ -360,10 +360,10 @@ class Machine:
             if registry is None:
                 raise UnsupportedEntry("version", version, VERSION_MIN)
             self._registry = registry
-            return self._run_operations(items[3:])
+            return self._run_operations(fields)
         if kind == NO_OP:
-            return self._record_leader(term, items[3:])
-        return self._change_membership(items[3:])
+            return self._record_leader(term, fields)
+        return self._change_membership(fields)
 
     def _run_operations(self, items: list[Any]) -> list[Any]:
         """Apply the operations of a regular entry, and return their results in order. Hot path."""
@@ -540,8 +540,8 @@ class Machine:
         if problem := cluster_entries.membership_problem(items):
             return [problem]
         change, node, address, members = items
-        voters = [member[0] for member in members if member[3] == "voter"]
-        learners = [member[0] for member in members if member[3] == "learner"]
+        voters = [name for name, _, _, role in members if role == "voter"]
+        learners = [name for name, _, _, role in members if role == "learner"]
         emit = self._apply.emit
         revision = emit(CLUSTER_MEMBERSHIP_CHANGED, None, (voters, learners, node, change), None)
         if change == "removed":

@@ -27,6 +27,8 @@ from pubsub.group_state.effect_unit import operations_of, revision_of
 from tremula.requests import Request
 from tremula.values.read_sets import RETRIED
 
+EFFECTS: Final = 3  # the position of the units in the arguments of an acknowledgement
+
 
 def nesting_of(row: Request) -> Nesting:
     return _NESTINGS.get(row.nests) or plugins().nestings[row.nests]
@@ -49,7 +51,7 @@ def inner_lists(values: Iterable[Any]) -> Iterator[list[Any]]:
 
 
 def _effects(args: list[Any]) -> Iterable[OperationCall]:
-    for unit in inner_lists(args[3:4]):
+    for unit in inner_lists(args[EFFECTS : EFFECTS + 1]):
         try:
             operations = operations_of(unit)
         except IndexError:
@@ -59,11 +61,16 @@ def _effects(args: list[Any]) -> Iterable[OperationCall]:
 
 def _without_conflicts(args: list[Any], result: Any) -> list[Any]:
     """Leave out the effects of the events that run again, so that a quota pays for them once."""
-    rows = (row for row in inner_lists([result]) if len(row) > 2)  # [..., revision, code, detail]
-    undone = {row[-3] for row in rows if row[-2] in RETRIED and type(row[-3]) is int}
+    rows = (row for row in inner_lists([result]) if len(row) > 2)
+    undone = {
+        revision
+        for *_, revision, code, _detail in rows
+        if code in RETRIED and type(revision) is int
+    }
     if not undone:
         return args
-    return [*args[:3], [unit for unit in args[3] if revision_of(unit) not in undone], *args[4:]]
+    applied = [unit for unit in args[EFFECTS] if revision_of(unit) not in undone]
+    return [*args[:EFFECTS], applied, *args[EFFECTS + 1 :]]
 
 
 def _items(lists: list[Any]) -> Iterable[OperationCall]:

@@ -194,19 +194,21 @@ def publish_later(
 def publish_item_problem(item: Any) -> Rejection | None:
     """Validate one event of a batch or a transaction. `item` excludes the operation's name."""
     if item.__class__ is list and len(item) == 6:
-        if item[5] is not None and (problem := _options_problem(item[5])) is not None:
+        *item, options = item
+        if options is not None and (problem := _options_problem(options)) is not None:
             return problem
-        item = item[:5]
     if not isinstance(item, Sequence) or not 3 <= len(item) <= 5:
         return malformed("publish: expected a topic, a key and a payload")
-    topic, key, payload = item[:3]
-    content_type = item[3] if len(item) > 3 else None
-    return publish_problem(topic, key, payload, content_type, item[4] if len(item) > 4 else None)
+    topic, key, payload, content_type, headers, *_ = *item, None, None
+    return publish_problem(topic, key, payload, content_type, headers)
 
 
 def is_conditional(item: Sequence[Any]) -> bool:
     """Check whether the state may reject a well-formed event. `item` is as in a batch."""
-    return len(item) > 5 and item[5] is not None and item[5].get(EXPECTED) is not None
+    match item:
+        case [_topic, _key, _payload, _content_type, _headers, dict(options)]:
+            return options.get(EXPECTED) is not None
+    return False
 
 
 def publish_problem(
@@ -302,8 +304,9 @@ def _options_problem(options: Any) -> Rejection | None:
         check = _OPTIONS.get(name) if name.__class__ is str else None
         if check is None:
             return malformed(f"publish: the options are {', '.join(_OPTIONS)}")
-        if value is not None and not check[0](value):
-            return malformed(f"publish: {name} must be {check[1]}")
+        is_valid, expected = check
+        if value is not None and not is_valid(value):
+            return malformed(f"publish: {name} must be {expected}")
     return None
 
 

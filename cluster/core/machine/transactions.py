@@ -201,7 +201,7 @@ class _Budget:
 
     def charge_row(self, *rows: kv.KeyRow) -> Rejection | None:
         """Charge for rows in the result."""
-        self.result_bytes -= sum([len(row[0]) + len(row[1] or b"") for row in rows])
+        self.result_bytes -= sum([len(row.key) + len(row.value or b"") for row in rows])
         if self.result_bytes >= 0:
             return None
         return Rejection(
@@ -351,12 +351,16 @@ def _may_be_rejected(items: list[Any]) -> bool:
 
 def _is_conditional(item: list[Any]) -> bool:
     """Check whether the state may reject a well-formed item."""
-    name = item[0]
-    if name == "publish":
-        return is_conditional(item[1:])
-    if name == "put":
-        return len(item) > 4 and (item[4] is not None or any(item[5:]))  # revision, lease
-    return name != "delete" or (len(item) > 2 and item[2] is not None)
+    match item:
+        case ["put", _key, _value, _ttl_ms, expected_revision, *lease_options]:
+            return expected_revision is not None or any(lease_options)
+        case ["delete", _key, expected_revision]:
+            return expected_revision is not None
+        case ["put" | "delete", *_]:
+            return False
+        case ["publish", *args]:
+            return is_conditional(args)
+    return True
 
 
 _ORDERS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt, "<=": le, ">=": ge}

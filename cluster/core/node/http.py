@@ -81,10 +81,12 @@ async def _request_head(session: Session) -> tuple[str, str] | None:
         received += chunk
         if not chunk or len(received) > REQUEST_BYTES_MAX:
             return None
-    words = received.partition(b"\r\n")[0].split(b" ")
-    if len(words) != 3 or not words[2].startswith(b"HTTP/1.") or not words[1].startswith(b"/"):
-        return None
-    return words[0].decode("ascii", "replace"), words[1].decode("ascii", "replace")
+    match received.partition(b"\r\n")[0].split(b" "):
+        case [method, target, version] if version.startswith(b"HTTP/1.") and target.startswith(
+            b"/"
+        ):
+            return method.decode("ascii", "replace"), target.decode("ascii", "replace")
+    return None
 
 
 def _response(

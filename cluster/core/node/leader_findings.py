@@ -22,10 +22,11 @@ async def leader_findings(node: ServedNode, clocks: Clocks) -> list[Finding]:
     """On the leader, check the groups, transactions and tokens, each in a thread."""
     if (stamps := clocks.stamps()) is None:  # the machine's clock advances only with writes
         return []
-    steady_ms, wall_ms = stamps[0], node.machine.to_wall_ms(stamps[0])
+    steady_ms, elapsed_ms = stamps
+    wall_ms = node.machine.to_wall_ms(steady_ms)
     checks: dict[str, Callable[[apsw.Connection], list[Finding]]] = {
         "groups": partial(group_findings, node.open_index, steady_ms, wall_ms),
-        "transactions": partial(transaction_findings, stamps[1]),
+        "transactions": partial(transaction_findings, elapsed_ms),
         "tokens": lambda reader: [*orphan_findings(reader), *expiry_findings(reader, steady_ms)],
     }
     found: list[Finding] = []

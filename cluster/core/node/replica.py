@@ -299,8 +299,9 @@ class Replica:
             self.engine.wake()
         # A client that just got its response may send the next request soon. So a leader writes
         # the state while its followers write new entries, just after it has written them itself.
-        before, self._position = self._position, (core.applied_index, core.log.persisted_index)
-        has_responded = before[0] != core.applied_index and before[1] == core.log.persisted_index
+        applied, persisted = self._position
+        self._position = (core.applied_index, core.log.persisted_index)
+        has_responded = applied != core.applied_index and persisted == core.log.persisted_index
         if not (has_responded and core.is_leader):
             storage.commit_if_due()
             if core.applied_index >= self.divergence.next_index:

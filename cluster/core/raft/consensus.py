@@ -21,6 +21,7 @@ import msgpack
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.copies import Confirmation
 from cluster.core.raft.election import Election
+from cluster.core.raft.entry_format import member_rows
 from cluster.core.raft.log import ForgottenEntries, LogEntry, LogStore
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.messages import STALL_MAX_S, Message
@@ -184,8 +185,7 @@ class Consensus:
         """Use a configuration as soon as it is in the log (thesis §4.1)."""
         while len(self._configurations) > 1 and self._configurations[1][0] <= self.applied_index:
             del self._configurations[0]
-        # [version, steady_ms, elapsed_ms, change, name, address, members]
-        members = Membership.decode(msgpack.unpackb(entry.command[1:])[6])
+        members = Membership.decode(member_rows(entry.command[1:]))
         self._configurations.append((entry.index, members))
         self._configuration_changed()
 
@@ -215,7 +215,8 @@ class Consensus:
         while (entry := self.log.get(index)) is not None:
             if len(entry.command) > 1:
                 _, steady, elapsed, *_ = _header(entry.command)
-                return max(steady, self._stamp_floor[0]), max(elapsed, self._stamp_floor[1])
+                steady_min, elapsed_min = self._stamp_floor
+                return max(steady, steady_min), max(elapsed, elapsed_min)
             index -= 1
         return self._stamp_floor
 

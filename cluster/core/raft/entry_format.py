@@ -26,3 +26,10 @@ _pack: Final[Callable[[object], bytes]] = msgpack.Packer().pack
 def seal(payloads: Sequence[bytes], wall_ms: int, elapsed_ms: int, version: int = VERSION) -> bytes:
     """Return the body of a REGULAR entry. The packed operations are copied unchanged. Hot path."""
     return _pack((version, wall_ms, elapsed_ms, payloads))
+
+
+def member_rows(body: bytes) -> list[list[str]]:
+    """Return the members that the body of a MEMBERSHIP entry lists."""
+    rows: list[list[str]]
+    _version, _steady_ms, _elapsed_ms, _change, _node, _address, rows, *_ = msgpack.unpackb(body)
+    return rows

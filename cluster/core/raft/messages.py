@@ -125,12 +125,15 @@ def _check_append(message: Message) -> bool:
         return False
     for entry in entries:
         index += 1
-        if not (isinstance(entry, list) and len(entry) == 3 and isinstance(entry[0], bytes)):
+        if not (isinstance(entry, list) and len(entry) == 3):
+            return False
+        command, entry_index, entry_term = entry
+        if not (isinstance(command, bytes) and command and entry_index == index):
             return False
         # terms never go back in a log, and no entry is newer than its leader (Fig. 2)
-        if entry[1] != index or not isinstance(entry[2], int) or entry[2] < term or not entry[0]:
+        if not isinstance(entry_term, int) or entry_term < term:
             return False
-        term = entry[2]
+        term = entry_term
     return bool(term <= message["term"])
 
 

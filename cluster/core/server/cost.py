@@ -57,10 +57,11 @@ def check_counts(name: str, args: list[Any], items_max: int) -> None:
         calls = [call for call in contents(row, args) if type(call[1]) is list]
         if (count := sum(count_operations(arguments) for _, arguments in calls)) > count_max:
             raise LimitExceeded("nested_operations", count, count_max)
-        if name == "group.settle" and len(args) > 3:
-            steps = _settle_steps(args[2]) + _unit_steps(args[3])
-        elif name == "group.checkpoint" and len(args) > 3:
-            steps = DEAD_LETTER_STEPS * _count_dead_letters(args[2]) + _unit_steps(args[3])
+        match name, args:
+            case "group.settle", [_group, _member, items, effects, *_]:
+                steps = _settle_steps(items) + _unit_steps(effects)
+            case "group.checkpoint", [_group, _member, partitions, effects, *_]:
+                steps = DEAD_LETTER_STEPS * _count_dead_letters(partitions) + _unit_steps(effects)
     steps += sum(operation_steps(*call) for call in calls)
     if steps > (steps_max := REQUEST_STEPS_MAX * max(items_max, 1_000) // 1_000):
         raise LimitExceeded("request_steps", steps, steps_max)
@@ -79,19 +80,23 @@ def _settle_steps(items: Any) -> int:
     """Estimate the verdicts of `group.settle`."""
     if type(items) is not list:
         return 0
-    return sum(
-        verdict_steps(item[2], item[3])
-        for item in items
-        if type(item) is list and len(item) == 4 and (item[3] is not None or item[2] != "ack")
-    )
+    steps = 0
+    for item in items:
+        if type(item) is list and len(item) == 4:
+            _, _, verdict, argument = item
+            if argument is not None or verdict != "ack":
+                steps += verdict_steps(verdict, argument)
+    return steps
 
 
 def _count_dead_letters(partitions: Any) -> int:
-    """Count the dead letters of a `group.checkpoint`: the seventh item of each partition."""
-    rows = partitions if type(partitions) is list else ()
-    return sum(
-        len(row[6]) for row in rows if type(row) is list and len(row) > 6 and type(row[6]) is list
-    )
+    """Count the dead letters of a `group.checkpoint`."""
+    count = 0
+    for row in partitions if type(partitions) is list else ():
+        match row:
+            case [_partition, _token, _floor, _done, _release, _count, list(dead_letters), *_]:
+                count += len(dead_letters)
+    return count
 
 
 def check_replaced_bytes(connection: apsw.Connection, name: str, args: list[Any]) -> None:

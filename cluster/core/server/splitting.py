@@ -16,6 +16,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 from hooks.replicated.attempt_log import ROW_ITEMS
+from pubsub.group_state.effect_unit import revision_of
 from tremula.errors import PartlyApplied, TremulaError
 from tremula.requests import Request
 from tremula.runtime.tasks.callback_result import Done
@@ -92,19 +93,23 @@ def halve_checkpoint(
     if any(len(row) > ROW_ITEMS for row in rows):  # a handler's further items are not validated
         return []
     # Group the revisions that must stay together, and assign the later groups to the second half.
-    batches = {unit[1]: [unit[1], *(unit[3] if len(unit) > 3 else ())] for unit in effects}
-    partition_of = {revision: unit[0] for unit in effects for revision in batches[unit[1]]}
-    for row in rows:
-        for revision, *_ in (each for listed in row[6:] for each in listed):
+    batches = {
+        revision: [revision, *(rest[0] if rest else ())] for _, revision, _, *rest in effects
+    }
+    partition_of = {
+        each: partition for partition, revision, *_ in effects for each in batches[revision]
+    }
+    for partition, _token, _floor, _done, _release, _count, *lists in rows:
+        for revision, *_ in (each for listed in lists for each in listed):
             if revision not in partition_of:
-                batches[revision], partition_of[revision] = [revision], row[0]
+                batches[revision], partition_of[revision] = [revision], partition
     if len(batches) < 2:
         return []
     later = {each for batch in [*batches.values()][len(batches) // 2 :] for each in batch}
     first_rows: Args = []
     second_rows: Args = []
-    first: Args = [group, member, first_rows, [unit for unit in effects if unit[1] not in later]]
-    second: Args = [group, member, second_rows, [unit for unit in effects if unit[1] in later]]
+    first_units = [unit for unit in effects if revision_of(unit) not in later]
+    second_units = [unit for unit in effects if revision_of(unit) in later]
     # A partition with events in the second half needs a row in both requests.
     by_partition: dict[int, list[int]] = {}
     for revision, partition in partition_of.items():
@@ -118,9 +123,9 @@ def halve_checkpoint(
         # The floor must not pass an event whose outcome is in the second half.
         low = min(floor, max(0, min(waiting) - 1))
         above = [each for each in revisions if each > low and each not in later]
-        counted = min(count, sum(unit[0] == partition for unit in first[3]))
+        counted = min(count, sum(number == partition for number, *_ in first_units))
         now = ([each for each in listed if each[0] not in later] for listed in lists)
         then = ([each for each in listed if each[0] in later] for listed in lists)
         first_rows.append([partition, token, low, above, False, counted, *now])
         second_rows.append([partition, token, floor, done, release, count - counted, *then])
-    return [first, second]
+    return [[group, member, first_rows, first_units], [group, member, second_rows, second_units]]

@@ -468,9 +468,9 @@ def _start_of(node: ServedNode, start: Any) -> tuple[int, int]:
     intact_from = retention_rules.trimmed_to(connection) + 1
     if start == EARLIEST:
         return log.first_revision(connection), intact_from
-    if isinstance(start, list) and len(start) == 2 and is_count(start[1]):
-        if start[0] == TIME:
-            return log.revision_at_or_after(connection, start[1]), intact_from
-        if start[0] == EARLIEST:
-            return max(start[1], log.first_revision(connection)), intact_from
+    match start:
+        case [kind, wall_ms] if kind == TIME and is_count(wall_ms):
+            return log.revision_at_or_after(connection, wall_ms), intact_from
+        case [kind, revision] if kind == EARLIEST and is_count(revision):
+            return max(revision, log.first_revision(connection)), intact_from
     raise Malformed('start must be a revision >= 1, "latest", "earliest" or ["time", wall_ms]')

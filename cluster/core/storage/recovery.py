@@ -22,6 +22,7 @@ from cluster.core.machine.corruption import CorruptState, translate_errors
 from cluster.core.machine.key_history import history as key_history
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.plugins import plugins
+from cluster.core.raft.entry_format import member_rows
 from cluster.core.raft.log import LogEntry
 from cluster.core.raft.membership import Membership, cluster_id
 from cluster.core.raft.sqlite_log import SqliteLog
@@ -131,7 +132,7 @@ def is_only_voter(directory: DataDir) -> bool:
         rows = meta.members
         for index in range(meta.applied_index + 1, log.last.index + 1):
             if (entry := log.get(index)) and entry.command[:1] == _MEMBERSHIP:
-                rows = msgpack.unpackb(entry.command[1:])[6]
+                rows = member_rows(entry.command[1:])
     members = Membership.decode(rows)
     return members.voters == (own.node,) and members.has(own.node, own.uid)
 
@@ -283,10 +284,10 @@ def _remove_other_members(machine: Machine, term: int, founders: list[list[str]]
     for other in [row for row in rows if row[0] != name]:
         rows = [row for row in rows if row is not other]
         change("removed", other[0], "", rows)
-    own = rows[0] if rows else None
-    if own is None:
+    own_role = next((role for _, _, _, role in rows), None)
+    if own_role is None:
         change("added_voter", name, address, founders)
-    elif own[3] != "voter":
+    elif own_role != "voter":
         change("promoted", name, "", founders)
     else:
         change("moved", name, address, founders)

@@ -31,6 +31,10 @@ from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
 
 PUT, DELETE, RANGE, TXN, COMPARE = "put", "delete", "range", "txn", "compare"
+# Positions in an item.
+KIND, KEY = range(2)
+VALUE, LEASE = range(2, 4)  # of a put
+END, OPTIONS = range(2, 4)  # of a range; a delete has only the first
 OPERATORS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
 EMPTY_KEY: Final = Rejection("empty_key", "the key must not be empty")
 _TOO_MANY: Final = Rejection(
@@ -72,7 +76,7 @@ def applied_items(args: list[Any], succeeded: bool, results: list[Any]) -> Itera
     """
     branch_at = 1 if succeeded else 2
     for item, result in zip(args[branch_at] if results else (), results, strict=True):
-        if item[0] == TXN:
+        if item[KIND] == TXN:
             yield from applied_items(item[1:], *result[1:])
         else:
             yield item
@@ -87,8 +91,8 @@ def as_native(kind: str, part: list[Any]) -> tuple[str, list[Any]]:
     """Return the native operation that is closest to a part, for estimates of size and cost."""
     if kind != PUT:
         return DELETE if kind == DELETE else "get", []
-    key = part[1][: 2 * KEY_BYTES_MAX].decode(errors="replace")
-    return PUT, [key, part[2] or b"", None, None, part[3] or None]
+    key = part[KEY][: 2 * KEY_BYTES_MAX].decode(errors="replace")
+    return PUT, [key, part[VALUE] or b"", None, None, part[LEASE] or None]
 
 
 def with_digests(args: Any) -> Any:
@@ -115,7 +119,7 @@ def problem(compares: Any, success: Any, failure: Any, version: int) -> Rejectio
         compares, success, failure, ETCD_TXN_LIST_MAX, [ETCD_TXN_PARTS_MAX], version
     )
     for branch in () if found else (success, failure):
-        if (len(branch) > 1 or (branch and branch[0][0] == TXN)) and _changes(branch) is None:
+        if (len(branch) > 1 or (branch and branch[0][KIND] == TXN)) and _changes(branch) is None:
             return _DUPLICATE
     return found
 
@@ -139,9 +143,9 @@ def _shape_problem(
                 found = _put_problem(key, value, lease)
             case ["delete", bytes(key), bytes(), bool()] | ["range", bytes(key), bytes(), _]:
                 found = None if key else EMPTY_KEY
-            case ["txn", _, _, _]:
+            case ["txn", conditions, then, otherwise]:
                 found = _shape_problem(
-                    item[1], item[2], item[3], list_max - longest, parts_left, version
+                    conditions, then, otherwise, list_max - longest, parts_left, version
                 )
             case _:
                 found = malformed("etcd.txn: an operation is a put, delete, range or txn")
@@ -183,15 +187,18 @@ def _changes(branch: list[Any]) -> tuple[set[bytes], list[_Range]] | None:
     misses a range without an end, and a later nested delete.
     """
     puts: set[bytes] = set()
-    deletes = [(item[1], item[2]) for item in branch if item[0] == DELETE]
+    deletes = [(item[KEY], item[END]) for item in branch if item[KIND] == DELETE]
     groups: list[tuple[set[bytes], list[_Range]]] = []
     for item in branch:
-        if item[0] == TXN:
-            then, otherwise = _changes(item[2]), _changes(item[3])
+        if item[KIND] == TXN:
+            _, _, success, failure = item
+            then, otherwise = _changes(success), _changes(failure)
             if then is None or otherwise is None:
                 return None
-            groups.append((then[0] | otherwise[0], then[1] + otherwise[1]))
-    groups += [({item[1]}, []) for item in branch if item[0] == PUT]
+            then_puts, then_deletes = then
+            other_puts, other_deletes = otherwise
+            groups.append((then_puts | other_puts, then_deletes + other_deletes))
+    groups += [({item[KEY]}, []) for item in branch if item[KIND] == PUT]
     for written, deleted in groups:
         if not puts.isdisjoint(written) or any(
             start <= key < end if end else key == start for start, end in deletes for key in written
@@ -205,10 +212,11 @@ def _changes(branch: list[Any]) -> tuple[set[bytes], list[_Range]] | None:
 def _is_costly(kind: str, part: list[Any]) -> bool:
     """Check for a put without a value, a part with an `end`, or a read at a past revision."""
     if kind == PUT:
-        return part[2] is None  # its event has the stored value, however small the request is
+        return part[VALUE] is None  # its event has the stored value, however small the request is
     if kind == COMPARE:
-        return bool(part[1])
-    return bool(part[2]) or (kind == RANGE and _has_revision(part[3]))
+        _key, end, *_ = part
+        return bool(end)
+    return bool(part[END]) or (kind == RANGE and _has_revision(part[OPTIONS]))
 
 
 def _has_revision(options: Any) -> bool:

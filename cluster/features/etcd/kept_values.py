@@ -12,6 +12,7 @@ from typing import Any, Final
 import apsw
 
 from cluster.features.etcd import items, ranges
+from cluster.features.etcd.items import KEY, PUT, VALUE
 from pubsub import retention
 from pubsub.apply import Apply
 from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS
@@ -32,7 +33,7 @@ CREATE TABLE IF NOT EXISTS kept_values(
 
 def size_bytes(connection: apsw.Connection, args: list[Any]) -> int:
     """Return the size of the values that `etcd.txn` may keep."""
-    kept = (part[1] for kind, part in items.parts(args) if kind == items.PUT and part[2] is None)
+    kept = (part[KEY] for kind, part in items.parts(args) if kind == PUT and part[VALUE] is None)
     return sum(ranges.value_bytes(connection, key, b"") for key in kept)
 
 

@@ -148,11 +148,12 @@ def trim(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
     start = execute("SELECT revision, total_bytes FROM key_history ORDER BY revision LIMIT 1").get
     if start is None:
         return 0
+    _, start_bytes = start
     floor, max_age_ms, bytes_from = _limits(apply.connection)
     given = {
         "before_ms": min(up_to_steady_ms, apply.steady_ms) - max_age_ms,
         "bytes_from": bytes_from,
-        "bytes_to": start[1] + HISTORY_TRIMMED_BYTES_MAX,
+        "bytes_to": start_bytes + HISTORY_TRIMMED_BYTES_MAX,
         "rows": HISTORY_TRIMMED_ROWS_MAX,
         "floor": floor,
     }

@@ -87,16 +87,16 @@ class _Transaction:
         apply, recorder = self._apply, self._history
         if has_expired_keys:  # a put would otherwise change its key twice
             puts = (part for kind, part in items.parts(list(branches)) if kind == PUT)
-            kv.delete_expired(apply, (part[1].decode() for part in puts))
+            kv.delete_expired(apply, (part[items.KEY].decode() for part in puts))
         try:
             leaves: list[list[Any]] = []
             path = self._choose(branches, leaves)
             for leaf in leaves:
-                if leaf[0] == PUT:
+                if leaf[items.KIND] == PUT:
                     self._check_put(leaf, is_alone=len(leaves) == 1)
             for leaf in leaves:
-                if leaf[0] == RANGE:
-                    self._options(leaf[3])
+                if leaf[items.KIND] == RANGE:
+                    self._options(leaf[items.OPTIONS])
             recorder.shared = apply.revision + 1
             head, *result = self._run_branch(*path)
             return [head, apply.term, *result]

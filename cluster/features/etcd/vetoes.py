@@ -18,6 +18,7 @@ import apsw
 
 from cluster.core.machine.key_history import keys
 from cluster.features.etcd import items, ranges
+from cluster.features.etcd.items import END, KEY, LEASE, VALUE
 from hooks.vetoes.rule import Operation, Rule
 from pubsub.wall_clock import OFFSET
 from tremula.errors import LimitExceeded
@@ -37,18 +38,18 @@ def changes(args: list[Any], connection: apsw.Connection) -> Iterator[tuple[str,
     """Yield the name and the native arguments of each change, and the item that makes it."""
     keys_left, bytes_left = ETCD_DELETED_KEYS_MAX, ETCD_TXN_BYTES_MAX
     for kind, part in items.parts(args):
-        if kind == items.DELETE and part[2]:
+        if kind == items.DELETE and part[END]:
             found = connection.execute(
-                f"SELECT key FROM kv WHERE {keys.condition(part[1], part[2])} LIMIT :limit",
-                {**keys.bindings(part[1], part[2]), "limit": keys_left + 1},
+                f"SELECT key FROM kv WHERE {keys.condition(part[KEY], part[END])} LIMIT :limit",
+                {**keys.bindings(part[KEY], part[END]), "limit": keys_left + 1},
             ).fetchall()
             if (keys_left := keys_left - len(found)) < 0:
                 limit = ETCD_DELETED_KEYS_MAX
                 raise LimitExceeded("etcd_deleted_keys_max", limit - keys_left, limit)
             yield from ((kind, [name], []) for (name,) in found)
-        elif kind == items.DELETE and (name := keys.as_text(part[1])):
+        elif kind == items.DELETE and (name := keys.as_text(part[KEY])):
             yield kind, [name], part
-        elif kind == items.PUT and (name := keys.as_text(part[1])):
+        elif kind == items.PUT and (name := keys.as_text(part[KEY])):
             _, key, value, lease, _ = part
             expiry = None
             if value is None or lease is None:
@@ -72,9 +73,13 @@ def _kept_expiry(connection: apsw.Connection, key: str) -> KeptExpiry | None:
 def inputs(args: list[Any]) -> Iterator[str]:
     """Yield the keys whose state `changes` reads, and `ANY_NEW_KEY` if it reads a range."""
     for kind, part in items.parts(args):
-        if kind == items.DELETE and part[2]:
+        if kind == items.DELETE and part[END]:
             yield ANY_NEW_KEY
-        elif kind == items.PUT and None in part[2:4] and (name := keys.as_text(part[1])):
+        elif (
+            kind == items.PUT
+            and None in (part[VALUE], part[LEASE])
+            and (name := keys.as_text(part[KEY]))
+        ):
             yield name
 
 
@@ -85,11 +90,11 @@ def has_new_key(
     guarded = tuple(rule.keys or "" for rule in rules if Operation.DELETE in rule.operations)
     rows_left = 2 * ETCD_DELETED_KEYS_MAX
     for kind, part in items.parts(args) if guarded else ():
-        if kind == items.DELETE and part[2]:
+        if kind == items.DELETE and part[END]:
             rows: list[Any] = connection.execute(
                 "SELECT iif(create_revision > :revision, key, NULL) FROM kv"
-                f" WHERE {keys.condition(part[1], part[2])} ORDER BY key LIMIT :limit",
-                {**keys.bindings(part[1], part[2]), "revision": revision, "limit": rows_left},
+                f" WHERE {keys.condition(part[KEY], part[END])} ORDER BY key LIMIT :limit",
+                {**keys.bindings(part[KEY], part[END]), "revision": revision, "limit": rows_left},
             ).fetchall()
             rows_left -= len(rows)
             if not rows_left or any(key and key.startswith(guarded) for (key,) in rows):

@@ -26,6 +26,7 @@ from cluster.core.machine import operations
 from cluster.core.machine.access import quota_table
 from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.machine.compared_values import with_digests
+from cluster.core.machine.nesting import EFFECTS
 from cluster.core.node.local_client import TIMEOUT_S
 from cluster.core.node.node import Node
 from cluster.core.server.authorizer import Authorizer
@@ -114,7 +115,7 @@ class WorkerPort:
         Only a checkpoint with effects is checked. Raises Unavailable if the cluster gives no
         result.
         """
-        if name != _CHECKPOINT or not arguments[3]:  # no effects
+        if name != _CHECKPOINT or not arguments[EFFECTS]:
             return await self._node.hooks.submit(name, arguments, actor=actor)
         # The optional arguments are passed on unchanged.
         group, member, partitions, units, *chains = arguments

@@ -65,10 +65,11 @@ def release(apply: ApplyContext, key: Any, revoke: Any = None) -> list[bool] | R
     parsed = queue.parse_key(key)
     if parsed is None or not (revoke is None or revoke.__class__ is bool):
         return malformed("lock.release: expected a key NAME/LEASE, and true or false")
+    name, lease_id = parsed
     token = queue.token_of(apply, key)
-    was_holder = token is not None and queue.is_held(apply, parsed[0], token)
+    was_holder = token is not None and queue.is_held(apply, name, token)
     # A holder whose lease has expired has lost the lock, and the expiry will say so.
-    lease = leases.find(apply.connection, parsed[1], apply.elapsed_ms)
+    lease = leases.find(apply.connection, lease_id, apply.elapsed_ms)
     # The caller's grants cover only the key, so it must not learn of another owner's lease.
     if lease is None or (token is None and lease.owner != apply.actor):
         return [False, True]

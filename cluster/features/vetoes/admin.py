@@ -51,10 +51,10 @@ def veto_rules(context: ReadContext) -> object:
             "passed": status.passed,
             "last": (last := status.last)
             and {
-                "operation": last[0],
-                "about": last[1],
-                "reason": last[2],
-                "time_ms": machine.to_wall_ms(last[3]),
+                "operation": last.operation,
+                "about": last.about,
+                "reason": last.reason,
+                "time_ms": machine.to_wall_ms(last.steady_ms),
             },
             "nodes": [node for node in status.nodes if node != veto_state.BY_REQUEST],
             "by_request": veto_state.BY_REQUEST in status.nodes,

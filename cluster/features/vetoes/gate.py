@@ -32,6 +32,7 @@ import msgpack
 import trio
 
 from cluster.core.access.rules import Grants
+from cluster.core.machine.nesting import EFFECTS
 from cluster.core.machine.operations import EACH, is_text, pack
 from cluster.core.server.extensions import WriteGate
 from cluster.core.server.node import ServedNode
@@ -544,8 +545,7 @@ def _with_verdict(pending: _PendingRequest) -> bytes:
                 return _wrapped(request, [version, cause, [], REFUSE, refusal])
             # None of the effects is applied, and the event becomes a dead letter with the reason.
             # Its reads are checked first: if they are stale, the event runs again instead.
-            # The fourth argument lists the effects of each event.
-            unit = request.args[3][verdict.items[0].unit]
+            unit = request.args[EFFECTS][verdict.items[0].unit]
             reads = [each for each in operations_of(unit)[:1] if each[0] == _READS]
             replace_operations(unit, [*reads, [REFUSE, refusal]])
         seen |= verdict.seen

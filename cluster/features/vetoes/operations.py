@@ -28,6 +28,7 @@ import msgpack
 
 from cluster.core.machine import kv
 from cluster.core.machine.apply_context import Admitted, ApplyContext
+from cluster.core.machine.nesting import EFFECTS
 from cluster.core.machine.operations import EACH, is_text
 from cluster.core.machine.transactions import MORE_ITEMS_SINCE
 from cluster.features.etcd import vetoes as etcd_vetoes
@@ -221,7 +222,8 @@ def _is_outdated(active: veto_state.ActiveRules, version: Any) -> bool:
 
 def _has_key_changed(apply: ApplyContext, key: str, revision: int) -> bool:
     found = kv.get_revisions(apply, key, kv.over_ms(apply.steady_ms, apply.version))
-    return revision != (0 if found is None else found[1])
+    _, mod_revision, _ = found or (0, 0, 0)
+    return revision != mod_revision
 
 
 def _has_lease_changed(
@@ -233,14 +235,15 @@ def _has_lease_changed(
 
 
 def _has_effects(args: list[Any]) -> bool:
-    """Check the fourth argument of a request in WITH_EFFECTS, which lists the effects."""
-    return len(args) > 3 and bool(args[3])
+    return len(args) > EFFECTS and bool(args[EFFECTS])
 
 
 def _has_schedules(args: list[Any]) -> bool:
     """Check whether a function in the arguments of `job.define` declares a schedule."""
-    functions = args[2] if len(args) > 2 and isinstance(args[2], list) else []
-    return any(isinstance(each, dict) and each.get("schedules") for each in functions)
+    match args:
+        case [_, _, list(functions), *_]:
+            return any(isinstance(each, dict) and each.get("schedules") for each in functions)
+    return False
 
 
 def is_for_handler(name: str, args: list[Any]) -> bool:

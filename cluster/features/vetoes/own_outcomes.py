@@ -6,6 +6,7 @@ from functools import partial
 
 import msgpack
 
+from cluster.core.machine.nesting import EFFECTS
 from cluster.core.machine.operations import pack
 from cluster.core.node.replica import Replica
 from cluster.features.vetoes.gate import VetoGate
@@ -20,7 +21,7 @@ def submit_own(replica: Replica, gate: VetoGate, operation: bytes, done: Done) -
     """Propose an operation of the node's local client. Hot path."""
     if gate.covers_handlers:
         _, _, name, args, *_ = msgpack.unpackb(operation, strict_map_key=False)
-        if name in WITH_EFFECTS and args[3]:
+        if name in WITH_EFFECTS and args[EFFECTS]:
             done = partial(_refuse_invalid, gate, operation, done)
         if name in FROM_EXECUTORS:
             gate.submit_for_handler(operation, done)
@@ -34,7 +35,7 @@ def _refuse_invalid(gate: VetoGate, operation: bytes, done: Done, result: object
         done(result)
         return
     client_id, seq, name, args, actor, meta = msgpack.unpackb(operation)
-    units = args[3]
+    units = args[EFFECTS]
     if len(units) > 1:
         done(Rejection("too_costly", "halving it finds the invalid effect"))
         return

@@ -88,7 +88,10 @@ class ProposedItem(NamedTuple):
         """Whether it is an increment or a put that leaves an existing key's expiry as it is."""
         if self.amount is not None:
             return True
-        return len(self.args) > 5 and self.operation == Operation.PUT and self.args[5] is True
+        match self.args:
+            case [_key, _value, _ttl_ms, _expected_revision, _lease, keep_ttl, *_]:
+                return self.operation == Operation.PUT and keep_ttl is True
+        return False
 
     def rewrite(self, value: bytes) -> None:
         """Replace the value that the request writes."""

@@ -219,9 +219,13 @@ def restart(
     if problem := publish_problem(name, None, payload, content_type, headers, "workflow.restart"):
         return problem
     found = load_job(apply, run.id)
-    if found is None or (queue, name) != (found[0].queue, found[1].name):
-        return malformed("workflow.restart: expected the queue and the name of the run")
-    job_tables.edit(apply.connection, found[0].id, run.id, payload, content_type, headers)
+    mismatch = malformed("workflow.restart: expected the queue and the name of the run")
+    if found is None:
+        return mismatch
+    own_queue, job = found
+    if (queue, name) != (own_queue.queue, job.name):
+        return mismatch
+    job_tables.edit(apply.connection, own_queue.id, run.id, payload, content_type, headers)
     journal.cancel_waiting(apply, run.id)
     table.add_task(apply.connection, Task.PURGE, run.id, run.next_number)
     journal.reset_clean_stops(apply, run.id)

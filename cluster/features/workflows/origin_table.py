@@ -18,7 +18,7 @@ from cluster.features.workflows.table import Task, add_task
 from pubsub.group_state.dead_letter_copies import Read
 from tremula.events.addressing import original_revision, resolve
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
-from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS, Event
+from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS, Event, PublishedData
 from tremula.events.key_changes import KEY_CHANGED
 
 SINCE: Final = 12  # entry version
@@ -77,7 +77,7 @@ def of_event(delivered: Event, read: Read) -> JobOrigin:
         return JobOrigin(revision=original_revision(event), topic=written, key=event.key)
     topic = event.topic
     if topic == TRIGGERED:  # a manual trigger names the topic that it imitates
-        headers = event.data[2]
+        headers = event.data[PublishedData.HEADERS]
         topic = headers[TRIGGERED_TOPIC_HEADER]
     return JobOrigin(revision=event.revision, topic=topic, key=event.key)
 

@@ -15,7 +15,7 @@ import apsw
 from cluster.features.workflows import origin_table, released_origins
 from cluster.features.workflows.origin_table import NO_ORIGIN, SINCE, JobOrigin
 from pubsub.apply import Apply
-from tremula.events.event import Event
+from tremula.events.event import Event, PublishedData, with_field
 from tremula.jobs.options import EVENT_HEADER, PARENT_HEADER
 
 
@@ -62,7 +62,7 @@ def published_error(apply: Apply, job_id: int, error: str) -> str:
 
 def with_origin_headers(connection: apsw.Connection, job: Event) -> Event:
     """Replace the headers in which workers read a job's origin with what is recorded. Hot path."""
-    payload, content_type, submitted, *rest = job.data
+    submitted = job.data[PublishedData.HEADERS]
     origin = NO_ORIGIN if job.causation_id is None else origin_of(connection, job.revision)
     if origin is NO_ORIGIN and not submitted:
         return job
@@ -74,4 +74,4 @@ def with_origin_headers(connection: apsw.Connection, job: Event) -> Event:
     elif origin.revision is not None:
         is_of_key = (origin.topic or "").startswith("hooks.kv.")
         headers[EVENT_HEADER] = str(origin.revision) + (f" {origin.key}" if is_of_key else "")
-    return job._replace(data=(payload, content_type, headers or None, *rest))
+    return job._replace(data=with_field(job.data, PublishedData.HEADERS, headers or None))

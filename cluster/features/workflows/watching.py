@@ -27,7 +27,8 @@ async def watch(
     found = table.find_job(connection, queue, run_id)
     if isinstance(found, Rejection):
         return found
-    if table.is_cancelling(found[1], table.find_run(connection, run_id)) and not is_cancelling:
+    _, job = found
+    if table.is_cancelling(job, table.find_run(connection, run_id)) and not is_cancelling:
         return True
     query = "SELECT 1 FROM workflow_entries WHERE run = ? AND number = ? AND state != ?"
     # A run has at most this many waits and timers.

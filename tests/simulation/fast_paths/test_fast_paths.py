@@ -46,7 +46,7 @@ PLANTS = [
          "_MIXED if self.packed_events else terms", "terms"),
     edit("a_nack_counts_as_an_ack", competing_settle._plain_acks,
          'verdicts.count("ack") != len(items)', "False"),
-    edit("a_bulk_ack_blocks_its_key", CompetingGroup.complete_all, "event[3] is not None", "False"),
+    edit("a_bulk_ack_blocks_its_key", CompetingGroup.complete_all, "order_key is not None", "False"),
     edit("a_bulk_ack_counts_one_job", Queue.complete_all, "len(events)", "1"),
     edit("a_cached_summary_is_cut", SummaryCache.of_batch,
          "size_bytes] = found", "size_bytes] = [None] * len(found)"),

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from cluster.core.machine.access import quota_table
 from cluster.core.machine.apply_context import ApplyContext
@@ -24,6 +24,8 @@ from pubsub.consumer_groups import capacity
 from tremula.events.calls import FINISH_CALL
 from tremula.requests import REQUESTS
 from tremula.values.rejection import Rejection
+
+_ORDERS: Final = 6  # the position of that argument of `group.checkpoint`
 
 
 def run_metered(
@@ -52,7 +54,7 @@ def run_metered(
 def _is_free(apply: ApplyContext, name: str, args: list[Any]) -> bool:
     """Return whether an operation is not charged itself. Its inner ones are, when they run."""
     if name == "group.checkpoint":  # with `orders`, it returns the events that exceed the quota
-        return len(args) > 6 and args[6] is not None
+        return len(args) > _ORDERS and args[_ORDERS] is not None
     if name == FINISH_CALL:  # outside of effects, it reports a failure
         return apply.handled_revision is None and apply.version >= capacity.SINCE
     return REQUESTS[name].nests == "request"  # such as `veto.override`
