@@ -160,7 +160,9 @@ class Consumption:
         self.credits -= count
         due = self.next_revision - 1 - self._reported_revision >= BOOKMARK_REVISIONS
         bookmark, more = self.bookmark() if due else None, has_read and self.credits > 0
-        return PumpOutput(changes, first_number, events, bookmark, None, more, packed)
+        return PumpOutput(
+            changes, first_number, events, bookmark, refusal=None, more=more, packed=packed
+        )
 
     def bookmark(self) -> int | None:
         """Return the revision up to which all events were sent, or None if no partition is

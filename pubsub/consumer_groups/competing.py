@@ -93,9 +93,17 @@ def fetch_state(connection: apsw.Connection, group: str) -> FetchState | None:
     if jobs is not None:
         redelivery_ms = next_start_ms(*rate)
     return FetchState(
-        pattern, bool(paused), cursor, bool(may_lease), bool(may_read), redelivery_ms, lease_ms,
-        jobs, bool(is_drained), group_id,
-    )  # fmt: skip
+        pattern=pattern,
+        paused=bool(paused),
+        cursor=cursor,
+        may_lease=bool(may_lease),
+        may_read=bool(may_read),
+        redelivery_due_ms=redelivery_ms,
+        lease_due_ms=lease_ms,
+        jobs=jobs,
+        is_drained=bool(is_drained),
+        group_id=group_id,
+    )
 
 
 def fetch(

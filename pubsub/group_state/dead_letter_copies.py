@@ -93,7 +93,15 @@ def find(
     original_revision, redrives, edited, wall_ms, packed = row
     topic, key, data, meta = msgpack.unpackb(packed, use_list=False, strict_map_key=False)
     event = Event(
-        original_revision, topic, key, data, *expand_meta(meta), wall_ms, 0, 0, len(packed)
+        original_revision,
+        topic,
+        key,
+        data,
+        *expand_meta(meta),
+        wall_ms,
+        log_index=0,
+        ordinal=0,
+        size_bytes=len(packed),
     )
     return EventCopy(event, redrives, bool(edited))
 
@@ -113,9 +121,14 @@ def event_details(connection: apsw.Connection, group_id: int, revision: int) -> 
         return None
     event = copy.event
     return EventDetails(
-        event.revision, copy.redrives, False, event.wall_ms, event.topic, event.key,
-        event.size_bytes,
-    )  # fmt: skip
+        original_revision=event.revision,
+        redrives=copy.redrives,
+        edited=False,
+        wall_ms=event.wall_ms,
+        topic=event.topic,
+        key=event.key,
+        size_bytes=event.size_bytes,
+    )
 
 
 def replace(connection: apsw.Connection, group_id: int, revision: int, copy: EventCopy) -> bool:

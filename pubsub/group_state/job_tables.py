@@ -447,7 +447,8 @@ def event_of(connection: apsw.Connection, group: str, job_id: int, *extra: Any) 
     actor, correlation_id, causation_id, _, traceparent = expand_meta(meta)
     return Event(
         job_id, name, order_key, (payload, content_type, headers, *extra), actor, correlation_id,
-        causation_id, hops, traceparent, submitted_ms, 0, 0, len(packed),
+        causation_id, hops, traceparent, submitted_ms,
+        log_index=0, ordinal=0, size_bytes=len(packed),
     )  # fmt: skip
 
 

@@ -73,7 +73,7 @@ def backlog(
     The count is exact up to `BACKLOG_COUNTED_MAX` per topic and index part, and estimated above
     that. Counts that share `summaries` decode the events outside the index only once.
     """
-    found = _find(state, parts, summaries or SummaryCache(), group, pattern, floor, None)
+    found = _find(state, parts, summaries or SummaryCache(), group, pattern, floor, up_to=None)
     return Backlog(len(found.revisions) + found.more, found.oldest)
 
 

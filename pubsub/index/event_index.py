@@ -244,7 +244,9 @@ def flush(connection: apsw.Connection, recent: RecentIndex) -> int:
     stretches = [Stretch(number, first, last) for number in shared_terms]
     topics = pack_topics(recent.topics)
     with connection:
-        run = new_run(connection, LIVE, 0, first, last, topics, stretches)
+        run = new_run(
+            connection, LIVE, level=0, first=first, last=last, listed=topics, stretches=stretches
+        )
         if found:
             append(connection, run, found)
         connection.execute(

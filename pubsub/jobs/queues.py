@@ -61,7 +61,9 @@ def open_queue(apply: Apply, queue: Any) -> int | Rejection:
     group = QUEUE_PREFIX + queue
     if tables.load_group(apply.connection, group) is not None:
         return Rejection("wrong_mode", f'there is a consumer group "{group}" that reads events')
-    floor = groups.create(apply, group, _PATTERN, 1, "latest", 0, _SETTINGS)
+    floor = groups.create(
+        apply, group, _PATTERN, partitions=1, start="latest", version=0, settings=_SETTINGS
+    )
     if isinstance(floor, Rejection):
         return floor
     row = tables.load_group(apply.connection, group)

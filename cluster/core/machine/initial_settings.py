@@ -70,11 +70,21 @@ def initialize(
     if apply.revision != log.last_revision(apply.connection) or not is_new(apply.connection):
         return False
     for name in admins:
-        access.create(apply, name, None, None, (), (ADMIN,), 0)
+        access.create(
+            apply, name, identity=None, secret_hash=None, grants=(), roles=(ADMIN,), lifetime_ms=0
+        )
     if token is not None:
         token_id, hex_hash = token.groups()
         secret_hash = bytes.fromhex(hex_hash)
-        access.create(apply, TOKEN_NAME, token_id, secret_hash, (), (ADMIN,), TOKEN_LIFETIME_MS)
+        access.create(
+            apply,
+            TOKEN_NAME,
+            token_id,
+            secret_hash=secret_hash,
+            grants=(),
+            roles=(ADMIN,),
+            lifetime_ms=TOKEN_LIFETIME_MS,
+        )
     access.set_certificate_role(apply, certificate_role)
     if max_age_ms:
         retention_rules.set_rule(apply, ">", max_age_ms)

@@ -196,7 +196,15 @@ class Machine:
         changed, `on_results` is called before its bookkeeping, and must not read the state.
         """
         if index <= self.applied_index:
-            return Applied(index, term, [], None, None, self.wall_ms, 0)
+            return Applied(
+                index,
+                term,
+                results=[],
+                batch=None,
+                shared_terms=None,
+                wall_ms=self.wall_ms,
+                trimmed_to=0,
+            )
         if self._failed or index != self.applied_index + 1:
             raise self._disk_error or AssertionError(f"entry {index} after {self.applied_index}")
         self._failed = True

@@ -124,13 +124,13 @@ class Replica:
         driver = RaftDriver(
             core,
             self.storage,
-            transport.send,
-            trio.lowlevel.current_clock().current_time,
-            self._observe_fsync,
-            self._metrics.apply_seconds.observe,
-            partial(self._after_apply, self.storage),
-            self.storage.continue_entry,
-            lambda: any(map(call, self.waiters)),
+            send=transport.send,
+            monotonic=trio.lowlevel.current_clock().current_time,
+            observe_fsync=self._observe_fsync,
+            observe_apply=self._metrics.apply_seconds.observe,
+            on_applied=partial(self._after_apply, self.storage),
+            continue_entry=self.storage.continue_entry,
+            has_waiters=lambda: any(map(call, self.waiters)),
         )
         self.engine = Engine(
             driver,

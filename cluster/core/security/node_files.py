@@ -64,7 +64,14 @@ def _load(node: str, files: tuple[Path, Path, Path], previous: NodeFiles | None)
     # by itself, which would bypass the checks above.
     client.check_hostname = True
     return NodeFiles(
-        server, probes, client, info, trusted, issuer, not client_problem, not peer_problem
+        server,
+        probes,
+        client,
+        info,
+        trusted,
+        issuer,
+        suits_clients=not client_problem,
+        suits_peers=not peer_problem,
     )
 
 

@@ -36,11 +36,11 @@ def range_(
         machine.connection,
         start,
         end,
-        context.page_rows(limit),
-        after,
-        bool(keys_only),
-        limits.page_bytes_max,
-        machine.expired_until_ms,
+        limit=context.page_rows(limit),
+        after=after,
+        keys_only=bool(keys_only),
+        bytes_max=limits.page_bytes_max,
+        expired_until_ms=machine.expired_until_ms,
     )
     return rows, more, machine.revision
 

@@ -137,7 +137,15 @@ class _Round:
                 break
             listed += 1
             if value is not None:
-                change = KeyChange("", revision, "existing", value, 0, None, 0)
+                change = KeyChange(
+                    group="",
+                    revision=revision,
+                    reason="existing",
+                    value=value,
+                    old_revision=0,
+                    old_value=None,
+                    failures=0,
+                )
                 send(apply, feed, key, change, apply.meta)
                 self._count(key, len(value))
         return feed._replace(listed=listed, next_key=next_key)

@@ -28,7 +28,10 @@ def acquire(
     apply: ApplyContext, key: Any, value: Any, ttl_ms: Any = None, options: Any = None
 ) -> list[Any] | Rejection:
     """Apply `lock.acquire`, and return `[token, whether it holds the lock]`."""
-    problem = kv.put_problem(apply, key, value, None, None, None, None) or _options_problem(options)
+    problem = kv.put_problem(
+        apply, key, value, ttl_ms=None, expected=None, lease=None, keep_ttl=None
+    )
+    problem = problem or _options_problem(options)
     if problem is not None:
         return problem
     parsed = queue.parse_key(key)

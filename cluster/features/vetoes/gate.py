@@ -241,7 +241,15 @@ class VetoGate(WriteGate):
 
         The port starts such a request after a read barrier, so no rule is missed.
         """
-        request = _Request(b"", 0, 0, REFUSE, list(_NO_OBJECTION), actor, None)
+        request = _Request(
+            operation=b"",
+            client_id=0,
+            seq=0,
+            name=REFUSE,
+            args=list(_NO_OBJECTION),
+            actor=actor,
+            meta=None,
+        )
         originals = [(part, list(part)) for item in items for part in (item.args, item.holder)]
         spent_s = 0.0
         for _ in range(VETO_ROUNDS_MAX + 1):

@@ -92,7 +92,15 @@ async def create(
     webhook_id = WEBHOOK_PREFIX + (name if owner is None else owners.qualified(owner, name))
     contents.setdefault(SECRET, [[_generate_secret(node, PREFIXES[signature]), None]])
     is_verified = Verification.PENDING if options.get("verify") else Verification.NOT_REQUIRED
-    new = StoredWebhook(webhook_id, 1, given, contents, is_verified, 0, None)
+    new = StoredWebhook(
+        id=webhook_id,
+        version=1,
+        definition=given,
+        contents=contents,
+        is_verified=is_verified,
+        created_ms=0,
+        actor=None,
+    )
     is_by_owner = _check_owner_settings(node, caller, {}, new)
     await _define(node, principal, "webhook.add", new, *([True] if is_by_owner else []))
     if options.get("name") is None:

@@ -59,7 +59,9 @@ def signal(
     if job.state in (states.COMPLETED, states.CANCELLED):
         return 0 if optional else Rejection("run_ended", f"run {run} is {states.NAMES[job.state]}")
     origin = (*expand_meta(apply.meta), apply.wall_ms, apply.log_index)
-    event = msgpack.packb(Event(apply.revision, name, None, data, *origin, 0, size))
+    event = msgpack.packb(
+        Event(apply.revision, name, None, data, *origin, ordinal=0, size_bytes=size)
+    )
     if not _deliver(apply, job.id, name, event):
         query = "SELECT count(*), coalesce(max(number), 0) FROM workflow_signals WHERE run = ?"
         count, last = apply.execute(query, (job.id,)).get

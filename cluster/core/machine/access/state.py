@@ -278,11 +278,20 @@ def create(
     limit = TOKENS_MAX if apply.version >= MANY_TOKENS_SINCE else _TOKENS_MAX_BEFORE
     if previous is None and not _ensure_capacity(apply.connection, limit):
         return Rejection("limit_exceeded", f"there are at most {limit} tokens")
+    stored_lifetime_ms, expires_ms = _lifetime_and_expiry(apply, lifetime_ms)
     row = CredentialRow(
-        name, identity, secret_hash, None, None, tuple(grants), tuple(roles),
-        expand_meta(apply.meta)[0],
-        apply.wall_ms, *_lifetime_and_expiry(apply, lifetime_ms),
-    )  # fmt: skip
+        name,
+        identity,
+        secret_hash,
+        old_hash=None,
+        old_until_ms=None,
+        grants=tuple(grants),
+        roles=tuple(roles),
+        creator=expand_meta(apply.meta)[0],
+        created_ms=apply.wall_ms,
+        lifetime_ms=stored_lifetime_ms,
+        expires_ms=expires_ms,
+    )
     is_first = not is_on(apply.connection)
     apply.connection.execute("UPDATE access_state SET is_on = 1")
     _store(apply.connection, row)
