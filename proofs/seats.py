@@ -36,6 +36,7 @@ from tremula import (
     open_trio_client,
     unpack,
 )
+from tremula.events.event import WriteData
 
 CODE: Final = (ROOT / "examples/box_office/seats.py").read_text()
 NEWER_CODE: Final = CODE + '\n@seats.hook("seats.view")\ndef view(context): ...\n'
@@ -175,11 +176,13 @@ class _Audit:
                 if key == "end":
                     return
                 if key.startswith("tickets/"):
-                    self._sell(key.removeprefix("tickets/"), json.loads(event.data[0]))
+                    self._sell(
+                        key.removeprefix("tickets/"), json.loads(event.data[WriteData.VALUE])
+                    )
                 elif key.startswith("bookings#records#"):
                     seat = str(unpack(key)[-1])
                     if is_write:
-                        self._hold(seat, json.loads(event.data[0])["guest"])
+                        self._hold(seat, json.loads(event.data[WriteData.VALUE])["guest"])
                     else:
                         self.paid_releases += seat in self.tickets
                         del self.holders[seat]

@@ -366,6 +366,18 @@ def test_data_is_never_executed() -> None:
     assert wrong == []
 
 
+def test_event_data_is_read_by_name() -> None:
+    """tremula/events/event.py names the positions, so nothing counts or unpacks them."""
+    by_position = re.compile(r"\.data\[[ :]*\d|, \*?\w+ = [\w.]+\.data$")
+    wrong = [
+        f"{_name(path)}: {line.strip()}"
+        for path in _sources(*PACKAGES, "proofs")
+        for line in path.read_text().splitlines()
+        if ".data" in line and by_position.search(line)
+    ]
+    assert wrong == []
+
+
 def test_except_star_raises_nothing_new() -> None:
     """Python before 3.11.4, as in Debian 12, would wrap the exception in a group."""
     wrong = [

@@ -31,6 +31,7 @@ from cluster.bench.run import Meter, Result, Stopwatch
 from cluster.bench.workload import CONSUMED_KEYS, RATE_DEFAULT, SEND, SENT, BenchPlan, Requests
 from tremula.client import Client
 from tremula.errors import TremulaError
+from tremula.events.event import PublishedData
 
 IDLE_TIMEOUT_S: Final = 30.0
 """The timeout for the handler to clear its backlog before a run."""
@@ -196,7 +197,7 @@ async def _read(
     async with reader.subscribe(SEEN) as events:
         task_status.started()
         async for event in events:
-            mark, started = json.loads(event.data[0])
+            mark, started = json.loads(event.data[PublishedData.PAYLOAD])
             marks.seen(mark, started)
 
 

@@ -15,6 +15,7 @@ from typing import Final
 from cluster.bench.workload import HANDLED
 from tremula import effects
 from tremula.effects import Effect
+from tremula.events.event import PublishedData
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 
@@ -31,7 +32,7 @@ async def bench(context: HookContext) -> list[Effect]:
     """Publish the handler's start time for each marked event. Hot path."""
     started = monotonic()
     return [
-        effects.publish(SEEN, json.dumps([event.data[0].decode(), started]))
+        effects.publish(SEEN, json.dumps([event.data[PublishedData.PAYLOAD].decode(), started]))
         for event in context.events
-        if event.data[1] == MARKED
+        if event.data[PublishedData.CONTENT_TYPE] == MARKED
     ]

@@ -30,6 +30,7 @@ from cluster.bench.workload import (
 )
 from tremula.client import Client
 from tremula.errors import TremulaError
+from tremula.events.event import VALUE_OR_PAYLOAD
 
 OpenClient = Callable[[int], AbstractAsyncContextManager[Client]]  # takes the connection number
 RETRY_S = 0.01  # a slot's backoff after an error, to avoid flooding a failed cluster
@@ -209,6 +210,7 @@ async def _read(
         nursery.start_soon(write)
         async for event in events:
             arrived = perf_counter()
-            started, is_measured = sent.pop(event.data[0][:MARK_BYTES], (arrived, False))
+            mark = event.data[VALUE_OR_PAYLOAD][:MARK_BYTES]
+            started, is_measured = sent.pop(mark, (arrived, False))
             if is_measured:
                 meter.latencies.add(arrived - started)

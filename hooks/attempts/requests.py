@@ -4,6 +4,7 @@ from hooks.attempts.attempt import Attempt
 from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
 from tremula.events.ancestry import ancestors_of
+from tremula.events.event import PublishedData
 from tremula.jobs.states import MAX_ATTEMPTS_HEADER
 from tremula.runtime.runner.protocol import AttemptRequest, RouteKey
 
@@ -45,7 +46,8 @@ def request_of(attempt: Attempt) -> AttemptRequest:
 def _has_one_attempt(job: Attempt) -> bool:
     if not job.delivery.is_job:  # an event that has become a job
         return job.handler.retry_count == 0
-    match job.delivery.event.data:  # `headers` could raise, because a submitter can forge these
-        case [_, _, dict(headers), *_]:
+    # `Event.headers` could raise, because a submitter can forge the data.
+    match job.delivery.event.data[PublishedData.HEADERS :]:
+        case [dict(headers), *_]:
             return headers.get(MAX_ATTEMPTS_HEADER) == "1"
     return False

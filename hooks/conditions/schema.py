@@ -21,6 +21,7 @@ from hooks.limits import (
     SCHEMAS_CACHED_MAX,
     SUBSCHEMAS_MAX,
 )
+from tremula.events.event import VALUE_OR_PAYLOAD
 from tremula.runtime.api.delivery import Delivery
 
 if TYPE_CHECKING:
@@ -80,7 +81,7 @@ class Schema:
         validator = self.compile(inline)
         if isinstance(validator, SchemaError):
             return _unsupported_schema(validator)
-        payload = delivery.event.data[0]
+        payload = delivery.event.data[VALUE_OR_PAYLOAD]
         if not isinstance(payload, bytes):
             payload = b""  # `Variables` rejects it below
         if len(payload) > CONDITION_JSON_BYTES_MAX:

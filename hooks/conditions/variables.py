@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from hooks.conditions.clauses import EVENT_FIELDS, Read
 from hooks.limits import CONDITION_COST_MAX, CONDITION_VALUE_DEPTH_MAX
+from tremula.events.event import PublishedData
 from tremula.runtime.api.delivery import Delivery
 
 # The library's cost for a list item or map entry, in units of one string byte.
@@ -145,7 +146,7 @@ assert tuple(_EVENT_GETTERS) == EVENT_FIELDS
 def _is_large_document(delivery: Delivery) -> bool:
     """Check whether `data` is parsed from JSON that is too large for the event loop."""
     is_parsed = delivery.triggered or delivery.is_job
-    return is_parsed and len(delivery.event.data[0]) > INLINE_JSON_CHARS_MAX
+    return is_parsed and len(delivery.event.data[PublishedData.PAYLOAD]) > INLINE_JSON_CHARS_MAX
 
 
 def _document(payload: Mapping[str, object]) -> object:

@@ -18,6 +18,7 @@ import msgpack
 
 from hooks.conditions.condition import ConditionFailed
 from hooks.conditions.evaluation import Evaluation, EvaluationKind
+from tremula.events.event import VALUE_OR_PAYLOAD
 from tremula.runtime.api.delivery import Delivery
 
 WORKER_MEMORY_BYTES_MAX: Final = 1 << 30  # compiled patterns and one evaluation; enforced on Linux
@@ -52,7 +53,8 @@ def _run(evaluation: Evaluation) -> None:
         evaluation.run()
         return
     event = evaluation.delivery.event
-    key = blake2b(msgpack.packb((evaluation.text, event.topic, event.data[0]))).digest()
+    document = event.data[VALUE_OR_PAYLOAD]
+    key = blake2b(msgpack.packb((evaluation.text, event.topic, document))).digest()
     if key not in _results:
         evaluation.run()
         _results[key] = evaluation.result

@@ -50,7 +50,14 @@ from hooks.replicated.settings import PUBLISH_TOPICS
 from hooks.routing import Decision, RoutingVerdict
 from pubsub.lookup import EventLookup
 from tremula.events import sources
-from tremula.events.event import HOOK_REGISTERED, SYSTEM_SETTINGS_CHANGED, SYSTEM_TOPICS, Event
+from tremula.events.event import (
+    HOOK_REGISTERED,
+    SYSTEM_SETTINGS_CHANGED,
+    SYSTEM_TOPICS,
+    Event,
+    RegisteredData,
+    SettingData,
+)
 from tremula.events.topics import is_reserved
 from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery, to_delivery
@@ -291,14 +298,17 @@ async def _changes_since(
     began: dict[str, int] = {}
     changed: dict[str, int] = {}
     for event in await published(REGISTERED, revision):
-        name, _, _, change = event.data[:4]
+        name = event.data[RegisteredData.HANDLER]
+        change = event.data[RegisteredData.CHANGE]
         if change == "changed":
             changed[name] = event.revision
         if change == "registered" and name not in began and starts.get(name) != "earliest":
             start = starts.get(name)
             began[name] = start if isinstance(start, int) else event.revision
     settings = await published(SETTINGS_CHANGED, revision)
-    topics = [event.revision for event in settings if event.data[0] == PUBLISH_TOPICS]
+    topics = [
+        event.revision for event in settings if event.data[SettingData.NAME] == PUBLISH_TOPICS
+    ]
     last = topics[-1] if topics else None
     return ChangesSince(failures=failures, first_revisions=began, changed=changed, published=last)
 

@@ -24,7 +24,7 @@ from pubsub import groups, log
 from pubsub.group_state.heirs import is_addressed_to
 from pubsub.log import read_one
 from tremula.events.addressing import original_revision, recipient
-from tremula.events.event import HOOK_FAILED, SYSTEM_TOPICS, Event
+from tremula.events.event import HOOK_FAILED, SYSTEM_TOPICS, Event, FailedData, optional_field
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
@@ -168,9 +168,15 @@ def failures_of(events: Sequence[Event], revision: int) -> Failures:
     """
     found: dict[tuple[str, str | None], Mapping[str, Any]] = {}
     for event in events:
-        # Pad the data, in case the event has fewer fields.
-        handler, about, _, _, attempts, error, node, verdict = (*event.data, *[None] * 8)[:8]
-        if event.topic == FAILED and about == revision and verdict == SKIPPED:
-            failure = {"attempts": attempts, "error": error, "node": node}
-            found[str(handler), node] = found[str(handler), None] = failure
+        data = event.data
+        is_skipped = event.topic == FAILED and optional_field(data, FailedData.VERDICT) == SKIPPED
+        if is_skipped and data[FailedData.REVISION] == revision:
+            handler = str(data[FailedData.HANDLER])
+            node = data[FailedData.NODE]
+            failure = {
+                "attempts": data[FailedData.ATTEMPTS],
+                "error": data[FailedData.ERROR],
+                "node": node,
+            }
+            found[handler, node] = found[handler, None] = failure
     return found

@@ -23,7 +23,7 @@ from hooks.control.known_handlers import KnownHandler, publish_topics
 from hooks.control.stage import Row, Stage, describe_decision, routing_row
 from hooks.execution.service import HookService
 from hooks.routing import Decision, RoutingVerdict
-from tremula.events.event import SYSTEM_TOPICS, Event
+from tremula.events.event import SYSTEM_TOPICS, VALUE_OR_PAYLOAD, Event
 from tremula.events.topics import did_you_mean, is_reserved, validate_topic
 from tremula.runtime.api.delivery import (
     JSON_TYPE,
@@ -79,7 +79,7 @@ def synthetic_delivery(service: HookService, options: Mapping[str, Any]) -> Deli
             wall_ms=0,
             log_index=0,
             ordinal=0,
-            size_bytes=len(data[0]),
+            size_bytes=len(data[VALUE_OR_PAYLOAD]),
         )
     )
 

@@ -15,7 +15,7 @@ from typing import Final
 from proofs.groups.consumer import HandledEvent
 from proofs.groups.lines import TOPIC, Chain
 from proofs.reporting.outcome import Check
-from tremula.events.event import Event
+from tremula.events.event import ElectionData, Event, PublishedData
 
 EXAMPLES_MAX: Final = 3  # examples in the message of a failed check
 ABSENT: Final = 0  # no key number, or no pid
@@ -43,11 +43,11 @@ class Log:
         if event.topic != TOPIC or event.key is None:
             self.keys.append(ABSENT)
             if event.topic == "hooks.cluster.leader_elected":
-                self.elected.append(event.data[2])
+                self.elected.append(event.data[ElectionData.TERM])
             return
         key = event.key
         self.keys.append(self.numbers.setdefault(key, len(self.numbers) + 1))
-        self.chains[key] = self.chains.get(key, Chain()).extended(event.data[0])
+        self.chains[key] = self.chains.get(key, Chain()).extended(event.data[PublishedData.PAYLOAD])
         self.events += 1
 
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from proofs.real_data.packages import History, digest
 from proofs.reporting.outcome import Check
 from tests.harness.growing_files import complete_lines
-from tremula.events.event import Event
+from tremula.events.event import ElectionData, Event, WriteData
 
 WRITE: Final = "hooks.kv.write_committed"
 DELETE: Final = "hooks.kv.delete_committed"
@@ -43,11 +43,11 @@ class ScannedLog:
         self.gaps += event.revision != self.last_revision + 1
         self.last_revision = event.revision
         if event.topic == "hooks.cluster.leader_elected":
-            self.elected.append(event.data[2])
+            self.elected.append(event.data[ElectionData.TERM])
         if event.topic not in (WRITE, DELETE):
             return
         assert event.key is not None
-        change = digest(event.data[0]) if event.topic == WRITE else None
+        change = digest(event.data[WriteData.VALUE]) if event.topic == WRITE else None
         self.history.setdefault(event.key, []).append(change)
         self.changes.append(Change(event.revision, event.topic, event.key))
 

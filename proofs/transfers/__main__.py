@@ -29,6 +29,7 @@ from tests.harness.servers.databases import Postgres
 from tests.harness.waiting import until
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula import ClientOptions, TrioClient, delete, open_trio_client, publish, put
+from tremula.events.event import WriteData
 
 ACTIVE: Final = [str(number) for number in range(100)]
 DORMANT: Final = [f"dormant-{number}" for number in range(20)]  # empty; half of them are closed
@@ -196,7 +197,7 @@ class _Run:
                     cause = event.causation_id
                     self.commits += 1
                     self.wrong_sums += sum(balances.values()) != OPENING_CENTS * len(ACTIVE)
-                balances[event.key] = json.loads(event.data[0])["balance"]
+                balances[event.key] = json.loads(event.data[WriteData.VALUE])["balance"]
                 self.lowest_cents = min(self.lowest_cents, balances[event.key])
 
     async def counts(self) -> Counter[str]:

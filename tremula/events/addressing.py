@@ -7,12 +7,7 @@ position advances by the new event, but it handles the original.
 
 A call or a timer has no original. It carries an ordinary event, which has the same revision.
 
-A *replay* delivers a past event of the log again, and a *redrive* a dead letter. Their `data` is:
-
-    replay        [group, original revision]
-    redrive       [group, original revision, topic, data, redrives, wall_ms, meta, is a timer]
-    call, timer   [group, topic, data, ...]
-    key change    [group, revision, ...], for a hook on keys
+A *replay* delivers a past event of the log again, and a *redrive* a dead letter.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,10 +22,15 @@ from tremula.events.event import (
     KV_TTL_EXPIRED,
     KV_WRITE_COMMITTED,
     SYSTEM_TOPICS,
+    CarrierData,
     Event,
+    GroupData,
     Meta,
+    RedriveData,
+    ReplayData,
     compress_meta,
     expand_meta,
+    optional_field,
 )
 from tremula.events.key_changes import KEY_CHANGED
 from tremula.events.topics import Pattern
@@ -58,24 +58,24 @@ class ResolvedEvent(NamedTuple):
 
 def recipient(event: Event) -> str | None:
     """Return the group that an event is addressed to, or None for an ordinary event."""
-    return str(event.data[0]) if event.topic in ADDRESSED else None
+    return str(event.data[GroupData.GROUP]) if event.topic in ADDRESSED else None
 
 
 def is_for_group(event: Event, group: str, pattern: Pattern) -> bool:
     """Check whether an event belongs to the group with this name and pattern."""
     if event.topic in ADDRESSED:
-        return bool(event.data[0] == group)
+        return bool(event.data[GroupData.GROUP] == group)
     return pattern.matches(event.topic)
 
 
 def original_revision(event: Event) -> int | None:
     """Return the revision of the original of a replay or a redrive, or None for other events."""
-    return int(event.data[1]) if event.topic in _WITH_ORIGINAL else None
+    return int(event.data[ReplayData.REVISION]) if event.topic in _WITH_ORIGINAL else None
 
 
 def fired_revision(event: Event) -> int | None:
     """Return the revision at which a timer has fired, if the event delivers or redrives one."""
-    if event.topic == REDRIVEN and any(event.data[7:8]):
+    if event.topic == REDRIVEN and optional_field(event.data, RedriveData.IS_TIMER):
         return original_revision(event)
     return event.revision if event.topic == TIMER_FIRED else None
 
@@ -86,15 +86,24 @@ def resolve(event: Event, read: Callable[[int], Event | None]) -> ResolvedEvent 
     Returns None if retention has deleted the original of a replay: there is nothing to handle.
     """
     if event.topic == REPLAYED:
-        original = read(int(event.data[1]))
+        original = read(int(event.data[ReplayData.REVISION]))
         return None if original is None else ResolvedEvent(original, True, 0)
     if event.topic in CARRIERS:
-        carried = event._replace(topic=event.data[1], data=tuple(event.data[2]))
+        carried = event._replace(
+            topic=event.data[CarrierData.TOPIC], data=tuple(event.data[CarrierData.DATA])
+        )
         return ResolvedEvent(carried, False, 0)
     if event.topic != REDRIVEN:
         return ResolvedEvent(event, False, 0)
-    _, revision, topic, data, redrives, wall_ms, meta = event.data[:7]
-    return ResolvedEvent(rebuild_event(event, revision, topic, data, wall_ms, meta), True, redrives)
+    original = rebuild_event(
+        event,
+        revision=event.data[RedriveData.REVISION],
+        topic=event.data[RedriveData.TOPIC],
+        data=event.data[RedriveData.DATA],
+        wall_ms=event.data[RedriveData.WALL_MS],
+        meta=event.data[RedriveData.META],
+    )
+    return ResolvedEvent(original, True, event.data[RedriveData.REDRIVES])
 
 
 def redriven_data(

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from tremula.events.ancestry import event_id, origin_of
-from tremula.events.event import Event, Identifier
+from tremula.events.event import Event, Identifier, PublishedData
 from tremula.events.topics import is_reserved, validate_topic
 from tremula.limits.events import MESSAGE_ID_BYTES_MAX
 from tremula.values import exact_json
@@ -111,7 +111,10 @@ def attributes(event: Event, cluster_id: str) -> dict[str, Attribute]:
 
 def from_user_event(event: Event, cluster_id: str) -> CloudEvent:
     """Convert a user event, including its data."""
-    body, content_type, headers, schema_version = [*event.data, None][:4]
+    data: list[Any] = [*event.data, None]  # the stored form omits an absent last item
+    content_type = data[PublishedData.CONTENT_TYPE]
+    headers = data[PublishedData.HEADERS]
+    schema_version = data[PublishedData.SCHEMA_VERSION]
     found = attributes(event, cluster_id)
     if content_type is not None:
         found["datacontenttype"] = content_type
@@ -119,7 +122,7 @@ def from_user_event(event: Event, cluster_id: str) -> CloudEvent:
         found["schemaversion"] = schema_version
     if headers:
         found["headers"] = json.dumps(headers, ensure_ascii=False)
-    return CloudEvent(found, body)
+    return CloudEvent(found, data[PublishedData.PAYLOAD])
 
 
 def to_structured(event: CloudEvent) -> dict[str, Any]:

@@ -148,6 +148,9 @@ class WriteData:
     CAPTURE = 5  # optional: a `CaptureData`, if the value is cut short or nil
 
 
+VALUE_OR_PAYLOAD: Final = 0  # for code that reads both kinds of event
+
+
 class CaptureData:
     """Why the log lacks part or all of a written value. The hash is hexadecimal or nil."""
 

@@ -13,7 +13,15 @@ from typing import Any, Final
 
 from tremula.events import cloudevents
 from tremula.events.catalogue import CATALOGUE, TRIGGERED, TRIGGERED_TOPIC_HEADER
-from tremula.events.event import Event
+from tremula.events.event import (
+    VALUE_OR_PAYLOAD,
+    DeleteData,
+    Event,
+    ExpiryData,
+    LockData,
+    PublishedData,
+    WriteData,
+)
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.values import exact_json, zoned_json
 from tremula.values.exact_json import refuse_constant
@@ -45,7 +53,7 @@ def text(event: Event) -> str | None:
     """Return only the written value or published payload, if it is text. Hot path."""
     if event.topic != _WRITTEN and event.is_system:
         return None
-    written = event.data[0]
+    written = event.data[VALUE_OR_PAYLOAD]
     try:
         return None if written is None else written.decode()
     except UnicodeDecodeError:
@@ -130,7 +138,9 @@ def _attributes(event: Event, cluster_id: str) -> dict[str, cloudevents.Attribut
 
 def _write_committed(event: Event) -> Payload:
     data: list[Any] = [*event.data, None]  # the stored form omits an absent `captured`
-    value, create_revision, version, previous_revision, expires_ms, captured = data[:6]
+    value = data[WriteData.VALUE]
+    previous_revision = data[WriteData.PREVIOUS_REVISION]
+    captured = data[WriteData.CAPTURE]
     mode, size, digest = captured[:3] if captured else ("full", len(value), None)
     text, encoding = (None, None) if value is None else as_text(value)
     return {
@@ -139,23 +149,22 @@ def _write_committed(event: Event) -> Payload:
         "value_encoding": encoding,
         "value_size_bytes": size,
         "is_create": previous_revision == 0,
-        "version": version,
-        "create_revision": create_revision,
+        "version": data[WriteData.VERSION],
+        "create_revision": data[WriteData.CREATE_REVISION],
         "previous_revision": previous_revision or None,
-        "expires_ms": expires_ms,
+        "expires_ms": data[WriteData.EXPIRES_MS],
         "value_capture": mode,
         "value_sha256": digest,
     }
 
 
 def _delete_committed(event: Event) -> Payload:
-    previous_revision, version = event.data[:2]
     return {
         "key": event.key,
         "existed": True,  # otherwise there would be no event
-        "previous_revision": previous_revision,
-        "version": version,
-        **_cause(event.data[2:], "deleted", "lease_revoked"),
+        "previous_revision": event.data[DeleteData.PREVIOUS_REVISION],
+        "version": event.data[DeleteData.VERSION],
+        **_cause(event.data[DeleteData.LEASE :], "deleted", "lease_revoked"),
     }
 
 
@@ -173,13 +182,12 @@ def _as_catalogued(event: Event) -> Payload:
 
 
 def _ttl_expired(event: Event) -> Payload:
-    previous_revision, version, expires_ms = event.data[:3]
     return {
         "key": event.key,
-        "previous_revision": previous_revision,
-        "version": version,
-        "expires_ms": expires_ms,
-        **_cause(event.data[3:], "ttl_expired", "lease_expired"),
+        "previous_revision": event.data[ExpiryData.PREVIOUS_REVISION],
+        "version": event.data[ExpiryData.VERSION],
+        "expires_ms": event.data[ExpiryData.EXPIRES_MS],
+        **_cause(event.data[ExpiryData.LEASE :], "ttl_expired", "lease_expired"),
     }
 
 
@@ -202,23 +210,24 @@ def _key_changed(event: Event) -> Payload:
 
 
 def _lock_event(event: Event) -> Payload:
-    value = event.data[5]
+    value = event.data[LockData.VALUE]
     text = (None, None) if value is None else as_text(value)
-    items = (*event.data[:5], *text, *event.data[6:])
+    items = (*event.data[: LockData.VALUE], *text, *event.data[LockData.REASON :])
     return dict(zip(CATALOGUE[event.topic].fields, items, strict=False))
 
 
 def _user_event(event: Event) -> Payload:
     data: list[Any] = [*event.data, None]  # the stored form omits an absent last item
-    body, content_type, headers, schema_version = data[:4]
+    body = data[PublishedData.PAYLOAD]
+    schema_version = data[PublishedData.SCHEMA_VERSION]
     text, encoding = as_text(body)
     found = {
         "key": event.key,
         "payload": text,
         "payload_encoding": encoding,
         "payload_size_bytes": len(body),
-        "content_type": content_type,
-        "headers": _plain(headers or {}),
+        "content_type": data[PublishedData.CONTENT_TYPE],
+        "headers": _plain(data[PublishedData.HEADERS] or {}),
     }
     if event.is_erased:
         found["erased"] = True
@@ -226,9 +235,9 @@ def _user_event(event: Event) -> Payload:
 
 
 def _triggered(event: Event, loads: Callable[[str], Any] = json.loads) -> Payload:
-    body, content_type, headers = event.data[:3]
-    given: Any = as_text(body)[0]
-    if content_type == cloudevents.JSON_TYPE:
+    headers = event.data[PublishedData.HEADERS]
+    given: Any = as_text(event.data[PublishedData.PAYLOAD])[0]
+    if event.data[PublishedData.CONTENT_TYPE] == cloudevents.JSON_TYPE:
         try:
             given = loads(given)
         except (ValueError, RecursionError):

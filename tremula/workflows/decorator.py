@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, TypeVar, cast, overload
 
 from tremula.effects import Effect
 from tremula.events import publisher
-from tremula.events.event import ERASED_TYPE, Event
+from tremula.events.event import ERASED_TYPE, Event, PublishedData
 from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
 from tremula.jobs.parameters import Parameters, is_decorated, split_parameters
@@ -204,13 +204,13 @@ def _leased_run(definition: Definition, context: Any) -> LeasedRun:
     if submitted.content_type == ERASED_TYPE:
         raise GiveUp("the run was erased")
     # The node may append the result of `workflow.begin`, which saves that request.
-    _payload, _content_type, _headers, *begun = submitted.data
+    has_begun = len(submitted.data) > PublishedData.BEGUN
     return LeasedRun(
         context=context,
         queue=context.queue,
         name=submitted.topic,
         job_id=submitted.revision,
-        begun=begun[0] if begun else None,
+        begun=submitted.data[PublishedData.BEGUN] if has_begun else None,
         claimed_origin=_claimed_origin(submitted),
     )
 

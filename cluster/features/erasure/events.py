@@ -10,8 +10,7 @@ data, and a quotation may be encoded or cut.
 
 An erasure's *subject* is the key or the topic of its target, and its id is the revision at which it
 was requested. CARRIERS are the events of calls and timers, which wrap another event. A *question*
-is the event in which a veto rule publishes a write for a subscriber to approve. An event's `data`
-is positional; tremula/events/event.py lists the layouts.
+is the event in which a veto rule publishes a write for a subscriber to approve.
 """
 
 from __future__ import annotations
@@ -32,7 +31,26 @@ from pubsub import log
 from tremula.events import event as events
 from tremula.events.addressing import CARRIERS, REDRIVEN, REPLAYED
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
-from tremula.events.event import ERASED, ERASED_TEXT, ERASED_TYPE, SYSTEM_TOPICS, Event
+from tremula.events.event import (
+    ERASED,
+    ERASED_TEXT,
+    ERASED_TYPE,
+    SYSTEM_TOPICS,
+    CarrierData,
+    DisabledData,
+    DisablingData,
+    Event,
+    FailedData,
+    JobData,
+    LockData,
+    OverrideData,
+    PublishedData,
+    RedriveData,
+    RefusalData,
+    ReplayData,
+    WriteData,
+    with_field,
+)
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.jobs.validation import QUEUE_PREFIX
 
@@ -49,9 +67,14 @@ _OVERRIDDEN: Final = SYSTEM_TOPICS[events.VETO_OVERRIDDEN]
 _LOCKS: Final = [topic for topic in SYSTEM_TOPICS.values() if topic.startswith("hooks.lock.")]
 
 _QUOTED_AT: Final = {
-    _FAILED: 5, _DISABLED: 1, _DISABLING: 3, _DEAD: 4, _REFUSED: 3, _OVERRIDDEN: 2,
-    **dict.fromkeys(_LOCKS, 5),
-}  # fmt: skip
+    _FAILED: FailedData.ERROR,
+    _DISABLED: DisabledData.REASON,
+    _DISABLING: DisablingData.ERROR,
+    _DEAD: JobData.ERROR,
+    _REFUSED: RefusalData.REASON,
+    _OVERRIDDEN: OverrideData.REASON,
+    **dict.fromkeys(_LOCKS, LockData.VALUE),
+}
 """The position of the item that may quote a value, by topic."""
 _TRACED: Final = (*_QUOTED_AT, REPLAYED, REDRIVEN, SUBMITTED, KEY_CHANGED)
 # A stored event starts with the header of a four-item array, and the code of its topic.
@@ -71,25 +94,26 @@ def has_content(event: Event) -> bool:
 def erased_data(topic: str, data: Sequence[Any]) -> Data:
     """Return the data of an event without its value, in the same layout."""
     if topic == WRITTEN:
-        # [value, create_revision, version, previous_revision, expires_ms, why the value is absent]
-        return (None, *data[1:5], (ERASED, 0, None))
+        kept = data[WriteData.CREATE_REVISION : WriteData.CAPTURE]
+        return (None, *kept, (ERASED, 0, None))
     if topic == TRIGGERED:
-        return (b"", ERASED_TYPE, {TRIGGERED_TOPIC_HEADER: data[2][TRIGGERED_TOPIC_HEADER]})
+        imitated = data[PublishedData.HEADERS][TRIGGERED_TOPIC_HEADER]
+        return (b"", ERASED_TYPE, {TRIGGERED_TOPIC_HEADER: imitated})
     if topic == REDRIVEN:
-        # [group, revision, topic, data, ...]
-        return (*data[:3], erased_data(data[2], data[3]), *data[4:])
+        original = erased_data(data[RedriveData.TOPIC], data[RedriveData.DATA])
+        return with_field(data, RedriveData.DATA, original)
     if topic in CARRIERS:
-        # [group, topic, data, ...]
-        return (*data[:2], erased_data(data[1], data[2]), *data[3:])
+        carried = erased_data(data[CarrierData.TOPIC], data[CarrierData.DATA])
+        return with_field(data, CarrierData.DATA, carried)
     if topic == KEY_CHANGED:  # the hook service reads a value that is still current from the store
         return tuple(KeyChange.of(tuple(data)).without_values())
     if not topic.startswith("hooks."):
-        return (b"", ERASED_TYPE, None, *data[3:])
+        return (b"", ERASED_TYPE, None, *data[PublishedData.SCHEMA_VERSION :])
     at = _QUOTED_AT.get(topic)
     if at is None or not data[at]:
         return tuple(data)
     text = ERASED_TEXT.encode() if isinstance(data[at], bytes) else ERASED_TEXT
-    return (*data[:at], text, *data[at + 1 :])
+    return with_field(data, at, text)
 
 
 class Tracer:
@@ -158,46 +182,60 @@ class Tracer:
 
     def reaches(self, event: Event) -> bool:
         """Check whether an event holds, carries or may quote a value that is being erased."""
-        revision, topic, key, data = event[:4]
+        revision, topic, key, data = event.revision, event.topic, event.key, event.data
         erasure = self.erasure
         if self.is_target(revision, topic, key) or self._may_quote_job(event):
             return True
         if topic == TRIGGERED and erasure.kind == KEY:
-            imitated = data[2][TRIGGERED_TOPIC_HEADER]
+            imitated = data[PublishedData.HEADERS][TRIGGERED_TOPIC_HEADER]
             return imitated == WRITTEN and key == erasure.subject and revision < erasure.id
         if topic == REDRIVEN:
-            return self.reaches(event._replace(revision=data[1], topic=data[2], data=data[3]))
+            original = event._replace(
+                revision=data[RedriveData.REVISION],
+                topic=data[RedriveData.TOPIC],
+                data=data[RedriveData.DATA],
+            )
+            return self.reaches(original)
         if topic == KEY_CHANGED:
             change = KeyChange.of(data)
             revisions = filter(None, (change.revision, change.old_revision))
             return any(self.is_target(each, WRITTEN, key) for each in revisions)
         if topic == _FAILED:
-            # [handler, revision, topic, key, ...] names the event that has failed.
-            return self.is_target(*data[1:4]) or self.is_marked(data[1])
+            failed_event = data[FailedData.REVISION : FailedData.ATTEMPTS]
+            return self.is_target(*failed_event) or self.is_marked(data[FailedData.REVISION])
         if topic == _DEAD and self.follows_origins and erasure.kind == EVENT:
             # The job may be deleted, and retention may have removed the submissions that led to it.
-            is_named = erasure.last_revision in (data[1], event.correlation_id)
-            return is_named or self.is_marked(data[1])
-        # `data[1]` is the revision of the replayed event, or the id of the dead job.
-        if topic in (REPLAYED, _DEAD):
-            return self.is_marked(data[1])
+            is_named = erasure.last_revision in (data[JobData.ID], event.correlation_id)
+            return is_named or self.is_marked(data[JobData.ID])
+        if topic == _DEAD:
+            return self.is_marked(data[JobData.ID])
+        if topic == REPLAYED:
+            return self.is_marked(data[ReplayData.REVISION])
         if topic == SUBMITTED:
             return self.is_marked(event.causation_id)
-        # A refusal is [rule, operation, target, ...], and an override [request, target, reason].
         if topic in (_REFUSED, _OVERRIDDEN):
             # A later put that would have kept the value shows it to the rules again.
-            is_put = self._follows_rules and topic == _REFUSED and data[1] == Operation.PUT
+            is_put = (
+                self._follows_rules
+                and topic == _REFUSED
+                and data[RefusalData.OPERATION] == Operation.PUT
+            )
             until = erasure.id if erasure.kind == KEY or is_put else erasure.last_revision + 1
-            about = data[2 if topic == _REFUSED else 1]
+            about = data[RefusalData.ABOUT if topic == _REFUSED else OverrideData.ABOUT]
             return about is not None and about == erasure.subject and (
                 erasure.first_revision <= revision <= until
             )  # fmt: skip
         if topic in _LOCKS:
             # The search for what rules made of a job also reads the log before the value.
             first = erasure.first_revision if self.queues else revision
-            return erasure.subject in (key, data[3]) and first <= revision < erasure.id
+            return (
+                erasure.subject in (key, data[LockData.HOLDER_KEY])
+                and first <= revision < erasure.id
+            )
         # A webhook's last error quotes a response, and does not say to which event.
-        if topic == _DISABLING or (topic == _DISABLED and is_webhook_error(data[1])):
+        if topic == _DISABLING or (
+            topic == _DISABLED and is_webhook_error(data[DisabledData.REASON])
+        ):
             return self.is_after_mark(revision)
         # A rule with `ask` publishes each write that it checks.
         return (
@@ -216,12 +254,13 @@ def _checked_queue(event: Event) -> str | None:
     """Return the queue that an objection, an override or a rule's question may be about."""
     data = event.data
     if event.topic == _REFUSED:
-        return data[2] if data[1] == Operation.JOB else None
+        return data[RefusalData.ABOUT] if data[RefusalData.OPERATION] == Operation.JOB else None
     if event.topic == _OVERRIDDEN:
-        return data[1].removeprefix(QUEUE_PREFIX) if data[1] else None
+        about = data[OverrideData.ABOUT]
+        return about.removeprefix(QUEUE_PREFIX) if about else None
     if event.is_system or QUESTION_HEADER not in event.headers:
         return None
-    found = _FIND_SUBJECT(data[0])
+    found = _FIND_SUBJECT(data[PublishedData.PAYLOAD])
     return found[1].decode(errors="replace") if found else None
 
 

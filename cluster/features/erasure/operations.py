@@ -28,7 +28,7 @@ from pubsub import log
 from pubsub.group_state import reservations
 from pubsub.publishing import delayed
 from tremula.events.addressing import CARRIERS, original_revision
-from tremula.events.event import AUDIT_CHANGED
+from tremula.events.event import AUDIT_CHANGED, CarrierData
 from tremula.limits.keys import ERASURES_KEPT_MAX, ERASURES_RUNNING_MAX, KEY_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -112,7 +112,7 @@ def _target_event(apply: ApplyContext, erasure: Erasure, revision: Any) -> Rejec
     elif event is not None and not event.is_system:
         erasure.subject = event.topic
     elif event is not None and event.topic in CARRIERS:
-        erasure.subject = event.data[1]
+        erasure.subject = event.data[CarrierData.TOPIC]
     if apply.version >= kept_values.SINCE:
         at = {**position(erasure), "origin": revision}
         active = apply.states[RuleCache].active

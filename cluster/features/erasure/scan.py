@@ -44,7 +44,7 @@ from hooks.vetoes.rule import Operation
 from hooks.vetoes.state import VETOED
 from pubsub import log, retention
 from pubsub.group_state import call_table, dead_letter_copies, job_tables
-from tremula.events.event import ERASED_TEXT, ERASED_TYPE, Event
+from tremula.events.event import ERASED_TEXT, ERASED_TYPE, Event, JobData
 from tremula.jobs.unique_keys import has_derived_form
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.keys import ERASURE_SLICE_COST_MAX
@@ -483,7 +483,7 @@ class Slice:
                 data = erased_data(event.topic, event.data)
                 self._mark(event.revision, data != event.data)
                 if event.topic == SUBMITTED:  # the job may be deleted or moved
-                    self._follow_queue(data[0])
+                    self._follow_queue(data[JobData.QUEUE])
                 self._budget -= event.size_bytes // _BYTES_PER_COST
                 if data != event.data:
                     changed[event.revision] = data

@@ -27,6 +27,8 @@ from tremula.events.event import (
     KV_WRITE_COMMITTED,
     SYSTEM_TOPICS,
     Event,
+    WriteData,
+    optional_field,
 )
 from tremula.limits.keys import HEADERS_MAX, PAYLOAD_BYTES_MAX, REQUEST_BYTES_MAX
 from tremula.protocol import FORWARDED_PATH, INTERNAL_KEY_PREFIX, REPLY_UNTIL
@@ -246,7 +248,7 @@ def mirror_effect(
         return delete(key)
     if delivery.topic == _EXPIRED:
         return None
-    value, expires_ms = delivery.event.value, delivery.event.data[4]
+    value, expires_ms = delivery.event.value, delivery.event.data[WriteData.EXPIRES_MS]
     assert value is not None
     return _put(key, value, expires_ms, now_ms)
 
@@ -285,9 +287,10 @@ def _body(event: Event, cluster_id: str) -> bytes:
     _, body = publisher.binary_cloud_event(event, cluster_id)
     if len(body) <= PAYLOAD_BYTES_MAX or event.topic != _WRITTEN:
         return body
-    value, *others = event.data[:5]
-    _, size, digest = event.data[5] if len(event.data) > 5 else (NONE, len(value), None)
-    lean = event._replace(data=(None, *others, (NONE, size, digest)))
+    capture = optional_field(event.data, WriteData.CAPTURE)
+    _mode, size, digest = capture or (NONE, len(event.data[WriteData.VALUE]), None)
+    kept = event.data[WriteData.CREATE_REVISION : WriteData.CAPTURE]
+    lean = event._replace(data=(None, *kept, (NONE, size, digest)))
     return publisher.binary_cloud_event(lean, cluster_id)[1]
 
 

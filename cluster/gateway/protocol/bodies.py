@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from tremula.errors import LimitExceeded, Malformed
 from tremula.events.catalogue import TRIGGERED
-from tremula.events.event import Event
+from tremula.events.event import Event, PublishedData
 from tremula.events.publisher import as_text, exact_payload
 from tremula.values import exact_json
 from tremula.values.containers import containers_by_depth
@@ -112,7 +112,11 @@ def _data_of(event: Event) -> dict[str, Any]:
 
 def parsed_bytes(events: Iterable[Event]) -> int:
     """Return how much JSON `event_of` parses for these events."""
-    return sum(len(event.data[0] or b"") for event in events if event.topic == TRIGGERED)
+    return sum(
+        len(event.data[PublishedData.PAYLOAD] or b"")
+        for event in events
+        if event.topic == TRIGGERED
+    )
 
 
 def text_of(name: str, value: bytes) -> dict[str, str]:

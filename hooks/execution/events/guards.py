@@ -22,7 +22,7 @@ from pubsub.group_state import call_table, timer_table
 from tremula.effects import Effect
 from tremula.events import calls
 from tremula.events.addressing import CALLED, fired_revision
-from tremula.events.event import Event
+from tremula.events.event import CarrierData, Event
 from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import JSON_TYPE
 from tremula.runtime.calls.outcomes import Failed, FailureKind
@@ -44,10 +44,10 @@ class Guard:
     def of(cls, port: ClusterPort, notice: Event) -> "Guard | None":
         """Return the guard of an addressed event, if it has one."""
         if notice.topic == CALLED:
-            # The data of a call is (group, topic, content, timeout_ms).
-            return cls(port, notice.revision, True, port.monotonic_ms() + notice.data[3])
+            deadline_ms = port.monotonic_ms() + notice.data[CarrierData.TIMEOUT_MS]
+            return cls(port, notice.revision, is_call=True, deadline_ms=deadline_ms)
         fired = fired_revision(notice)
-        return None if fired is None else cls(port, fired, False)
+        return None if fired is None else cls(port, fired, is_call=False)
 
     def is_current(self) -> bool:
         """Return whether its outcome may still commit, as far as this node knows. Hot path."""

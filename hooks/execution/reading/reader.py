@@ -37,7 +37,7 @@ from pubsub.read_pace import ReadPace
 from pubsub.retention import compacted
 from tremula.events import ancestry
 from tremula.events.addressing import ADDRESSED
-from tremula.events.event import Event
+from tremula.events.event import Event, GroupData, ReplayData
 from tremula.events.key_changes import KEY_CHANGED
 from tremula.groups.assignment import partition_of
 from tremula.limits.events import PARTITIONS_MAX
@@ -245,7 +245,7 @@ class EventReader:
 
         Other handlers receive `notice` itself as an ordinary event.
         """
-        group, revision = str(notice.data[0]), notice.revision
+        group, revision = str(notice.data[GroupData.GROUP]), notice.revision
         addressees = self._addressed.get(group)
         if addressees is None:
             addressees = self._addressed[group] = self._addressees(group)
@@ -271,7 +271,9 @@ class EventReader:
                 continue
             delivery = to_redelivery(notice, partial(read_one, self._port.read_events))
             if delivery is None:
-                self._port.log.warning("an event to replay is gone", revision=notice.data[1])
+                self._port.log.warning(
+                    "an event to replay is gone", revision=notice.data[ReplayData.REVISION]
+                )
                 note_missing(addressee.partitions.values(), revision)
             elif self._takes(addressee, group, delivery.topic):
                 addressee.offer(delivery, Guard.of(self._port, notice))

@@ -31,6 +31,7 @@ from simulation.node.models import AppliedStep, expect, job_views
 from simulation.node.models.dispatch import DEFAULT_BACKOFF_MS, ModelJob, ModelQueue
 from simulation.node.models.job_leases import JobLeases, backoff_ms
 from simulation.violation import Violation
+from tremula.events.event import JobData
 from tremula.jobs import backoff
 
 GRACE_MS: Final = 30_000
@@ -78,9 +79,13 @@ class JobsModel:
                 self._lose(job, step)
         job_views.check_states(step, states, self.queues.values())
         events = Counter(
-            (event.topic.removeprefix("hooks.job."), *event.data[:2])
+            (
+                event.topic.removeprefix("hooks.job."),
+                event.data[JobData.QUEUE],
+                event.data[JobData.ID],
+            )
             for event in step.events
-            if event.topic.startswith("hooks.job.") and event.data[0] in self.queues
+            if event.topic.startswith("hooks.job.") and event.data[JobData.QUEUE] in self.queues
         )
         expect(f"the job events of {step.name}", events, Counter(self._events))
         job_views.check_reads(connection, step, self._changed.values())

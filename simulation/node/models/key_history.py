@@ -17,6 +17,7 @@ from cluster.core.machine.key_history import history
 from simulation.node.models import AppliedStep
 from simulation.node.models.key_leases import DELETE, EXPIRED, WRITE
 from simulation.violation import Violation
+from tremula.events.event import DeleteData, ExpiryData, WriteData
 
 Row = list[Any]
 """A key, its value, its create and mod revisions, and its version."""
@@ -58,14 +59,15 @@ class HistoryModel:
                 if revision != operation:
                     raise Violation(f"a transaction has revision {revision}, expected {operation}")
             elif step.name in ("lease.revoke", "kv.expire_leases") and bounds is not None:
-                # The two kinds of event have the lease at different positions.
-                lease_id = event.data[3 if event.topic == EXPIRED else 2]
+                layout = ExpiryData if event.topic == EXPIRED else DeleteData
+                lease_id = event.data[layout.LEASE]
                 revision = operation = first_of_lease.setdefault(lease_id, revision)
             key = (event.key or "").encode()
             prev, kv = self._rows.pop(key, None), None
             if event.topic == WRITE:
                 created, version = (revision, 1) if prev is None else (prev[2], prev[4] + 1)
-                kv = self._rows[key] = [key, event.data[0], created, revision, version]
+                value = event.data[WriteData.VALUE]
+                kv = self._rows[key] = [key, value, created, revision, version]
             self.changes.append(ModelChange(revision, key, kv, prev, operation))
 
     def rows_at(self, revision: int) -> list[Row]:

@@ -19,7 +19,7 @@ import apsw
 from simulation.node.models import AppliedStep, expect
 from simulation.node.models.key_leases import DELETE, EXPIRED, WRITE, LeaseModel, lease_in_key
 from simulation.violation import Violation
-from tremula.events.event import Event
+from tremula.events.event import Event, LockData, WriteData
 
 ACQUIRED, RELEASED, LOST = (f"hooks.lock.{name}" for name in ("acquired", "released", "lost"))
 
@@ -91,15 +91,14 @@ class LockModel:
         key = event.key or ""
         if event.topic == WRITE:
             contender = queue.setdefault(key, ModelContender(key, event.revision))
-            contender.values.append(event.data[0])
+            contender.values.append(event.data[WriteData.VALUE])
             self.contenders[contender.token] = contender
         elif event.topic in (DELETE, EXPIRED):
             queue.pop(key).is_broken = step.name in ("delete", "lease.revoke")
 
     def _change_holders(self, step: AppliedStep, name: str, event: Event) -> None:
-        # Items 2 and 3 of a lock event's data are the contender's token and key.
-        holders, contender = self._holders[name], self.contenders.get(event.data[2])
-        if contender is None or contender.key != event.data[3]:
+        holders, contender = self._holders[name], self.contenders.get(event.data[LockData.TOKEN])
+        if contender is None or contender.key != event.data[LockData.HOLDER_KEY]:
             raise Violation(f"the token of {event} is not the create revision of its key")
         if event.topic != ACQUIRED:
             if contender not in holders or contender.key in self._queues[name]:

@@ -32,7 +32,7 @@ from simulation.violation import Violation
 from tremula import effects
 from tremula.effects import Effect
 from tremula.events import addressing, decoded
-from tremula.events.event import Event
+from tremula.events.event import CarrierData, Event, WriteData
 from tremula.runtime.api.exceptions import Decline, GiveUp
 
 T = TypeVar("T")
@@ -104,7 +104,9 @@ def _draw_argument(random: Random, step: str) -> object:
 def carried(event: Event) -> Event:
     """Return the event inside a call or a timer, and any other event itself."""
     if event.topic in addressing.CARRIERS:
-        event = event._replace(topic=event.data[1], data=tuple(event.data[2]))
+        event = event._replace(
+            topic=event.data[CarrierData.TOPIC], data=tuple(event.data[CarrierData.DATA])
+        )
     return decoded.Event._make(event)
 
 
@@ -305,6 +307,6 @@ def _is_change(event: Event) -> bool:
 def _apply(values: dict[str, Any], changes: Iterable[Event]) -> None:
     for event in changes:
         if event.topic == _WRITTEN:
-            values[event.key or ""] = json.loads(event.data[0])
+            values[event.key or ""] = json.loads(event.data[WriteData.VALUE])
         else:
             del values[event.key or ""]

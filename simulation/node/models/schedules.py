@@ -29,6 +29,7 @@ from hooks.schedules import state as schedule_state
 from pubsub.wall_clock import correction_at
 from simulation.node.models import AppliedStep, expect, expect_timer
 from simulation.violation import Violation
+from tremula.events.event import JobData
 
 LATE_MS: Final = 60_000  # with missed = "none", a slot later than this is skipped
 MISSED_MAX: Final = 1_000  # the fewest slots that a step of catching up may skip
@@ -120,7 +121,7 @@ class SchedulesModel:
         """Update the model with one operation, and compare the stored schedules with it."""
         ended = [e for e in step.events if e.topic in ("hooks.job.completed", "hooks.job.dead")]
         for event in ended:
-            if schedule := self._schedules.get(self._owners.get(event.data[1], "")):
+            if schedule := self._schedules.get(self._owners.get(event.data[JobData.ID], "")):
                 has_failed = event.topic == "hooks.job.dead"
                 schedule.count_outcome(has_failed=has_failed, wall_ms=step.wall_ms)
         if not (ended or step.name.startswith("schedule.")):

@@ -146,7 +146,7 @@ class Consumers(Workload):
     def check(self, events: Sequence[Event]) -> None:
         """Compare the effects with the events."""
         key_of = {event.revision: event.key for event in events if self.must_consume(event)}
-        done = [int(event.data[0]) for event in events if event.topic == self.done_topic]
+        done = [int(event.payload) for event in events if event.topic == self.done_topic]
         dead = self._dead_letters()
         check_no_repeats(self.group, done)
         if both := dead & set(done):

@@ -20,7 +20,7 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.violation import Violation
 from tremula import HookContext, Run, current_step, job, submit, workflow
 from tremula.client import Client
-from tremula.events.event import Event
+from tremula.events.event import Event, WriteData
 from tremula.runtime.loading.registry import Registry
 
 NUMBER: Final = 6_200  # each client number identifies a simulated host
@@ -84,7 +84,11 @@ class ContendedJobs(ClientsWorkload):
 
     def check(self, events: Sequence[Event]) -> None:
         """Check that no update was lost, and that each job has committed once."""
-        writes = [(e.key or "", e.data[0]) for e in events if e.topic == "hooks.kv.write_committed"]
+        writes = [
+            (e.key or "", e.data[WriteData.VALUE])
+            for e in events
+            if e.topic == "hooks.kv.write_committed"
+        ]
         numbers = [int(value) for key, value in writes if key == COUNTER]
         if numbers != [*range(1, len(numbers) + 1)]:
             raise Violation(f"contended jobs have lost an update: {numbers}")

@@ -78,7 +78,7 @@ class Controls(ClientsWorkload):
             outcomes[letter["revision"]].append("dead")
         for event in events:
             if event.topic == EFFECT_TOPIC:
-                outcomes[int(event.data[0])].append("applied")
+                outcomes[int(event.payload)].append("applied")
         for event in (each for each in events if each.topic == TOPIC):
             expected = "dead" if event.key == REFUSED_KEY else "applied"
             if event.revision in self._skipped:

@@ -90,7 +90,7 @@ class DelayedEvents(ClientsWorkload):
         events = self.world.archive.events
         for event in events[self._read :]:
             if event.topic.startswith(PREFIX):
-                self._found.setdefault(event.data[0].decode(), event)
+                self._found.setdefault(event.payload.decode(), event)
         self._read = len(events)
         return self._found.get(message.name)
 
@@ -114,7 +114,7 @@ class DelayedEvents(ClientsWorkload):
         found: dict[str, list[Event]] = defaultdict(list)
         for event in events:
             if event.topic.startswith(PREFIX):
-                found[event.data[0].decode()].append(event)
+                found[event.payload.decode()].append(event)
         if strange := found.keys() - {message.name for message in self.messages}:
             raise Violation(f"no client published {sorted(strange)}")
         for message in self.messages:

@@ -19,7 +19,7 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import log_of
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.events.event import Event
+from tremula.events.event import VALUE_OR_PAYLOAD, Event
 
 NUMBER = 2_900  # each client number identifies a simulated host
 PREFIX = "erased/"
@@ -58,7 +58,8 @@ class Erasures(ClientsWorkload):
                 # The slice drops the `b'` and `'`.
                 if any(repr(secret)[2:-1] in repr(read) for secret in self.erased):
                     raise Violation(f"{machine.name} still serves the erased {read}")
-                if self.kept.get(event.revision, read.data[0]) != read.data[0]:
+                served = read.data[VALUE_OR_PAYLOAD]
+                if self.kept.get(event.revision, served) != served:
                     raise Violation(f"{read} was erased without a request")
 
 

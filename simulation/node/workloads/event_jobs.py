@@ -32,7 +32,7 @@ from simulation.node.workloads.handler_checks import (
 from simulation.violation import Violation
 from tremula import effects
 from tremula.effects import Effect
-from tremula.events.event import Event
+from tremula.events.event import Event, JobData
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
@@ -84,14 +84,14 @@ class EventJobs(Workload):
         submitted = Counter(
             event.causation_id
             for event in events
-            if event.topic == SUBMITTED and event.data[0] == QUEUE
+            if event.topic == SUBMITTED and event.data[JobData.QUEUE] == QUEUE
         )
         if wrong := [revision for revision in key_of if submitted[revision] != 1]:
             raise Violation(f"not exactly one job of revisions {wrong[:10]}")
         for job in self._jobs.queues[QUEUE].jobs.values():
             options = [job.priority, job.option("max_attempts"), job.option("timeout_ms")]
             expect(f"the options of job {job.id}", options, ["high", 11, 5_000])
-        done = [int(event.data[0]) for event in events if event.topic == DONE]
+        done = [int(event.payload) for event in events if event.topic == DONE]
         check_once(NAME, done, key_of)
         check_key_order(NAME, ((key_of[revision], revision) for revision in done))
 

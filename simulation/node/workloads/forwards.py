@@ -32,7 +32,7 @@ from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 from tremula.client import Client
 from tremula.effects import Effect, delete, emit, publish, put
-from tremula.events.event import Event
+from tremula.events.event import VALUE_OR_PAYLOAD, Event, ReplayData, WriteData
 from tremula.runtime.loading.registry import Registry
 
 NUMBER: Final = 1_600  # each client number identifies a simulated host
@@ -197,7 +197,7 @@ class Forwards(ClientsWorkload):
             return effect.name == "delete" or newer is None or arguments[1] in newer
         if event.value is None:
             return effect == delete(key)
-        expires_ms, ttl_ms = event.data[4], arguments[-2]
+        expires_ms, ttl_ms = event.data[WriteData.EXPIRES_MS], arguments[-2]
         if expires_ms is None:
             return effect == put(key, event.value)
         if effect.name == "delete":
@@ -212,8 +212,9 @@ def _check_first_copy(commit: Commit, log: Sequence[Event]) -> None:
     done = _revision(commit.after)
     for key, event in {str(each.key): each for each in changes if each.revision <= done}.items():
         since = [each for each in changes if each.key == key and each.revision >= event.revision]
-        # Item 4 of a write event's data is the key's expiry.
-        is_persistent = all(each.value is not None and each.data[4] is None for each in since)
+        is_persistent = all(
+            each.value is not None and each.data[WriteData.EXPIRES_MS] is None for each in since
+        )
         if is_persistent and commit.values.get(key) not in [each.value for each in since]:
             raise Violation(f"the first copy of {KEYS} left out {key}")
 
@@ -251,9 +252,8 @@ def _expected_forwards(
     is a replay."""
     found = []
     for event in log[first:last]:
-        # The data of a replay event starts with the group and the original revision.
-        is_replayed = event.topic == REPLAYED and event.data[0] == f"hook.{handler}"
-        original = log[event.data[1] - 1] if is_replayed else event
+        is_replayed = event.topic == REPLAYED and event.data[ReplayData.GROUP] == f"hook.{handler}"
+        original = log[event.data[ReplayData.REVISION] - 1] if is_replayed else event
         if handler == EVENTS:
             is_due = original.topic.startswith("exports.") and "elsewhere" not in _path(original)
         elif handler == AUDIT:
@@ -346,7 +346,7 @@ class Exporter(LoopingClient[Forwards]):
         due = [
             each
             for each, _ in _expected_forwards(handler, log, 0, len(log))
-            if each.data[0] != POISON
+            if each.data[VALUE_OR_PAYLOAD] != POISON
         ]
         if due:
             revision = self.random.choice(due).revision

@@ -53,7 +53,7 @@ class HookWorkers(Workload):
 
     def check(self, events: Sequence[Event]) -> None:
         key_of = {event.revision: event.key for event in events if event.topic == WRITES}
-        done = [int(event.data[0]) for event in events if event.topic == EFFECT_TOPIC]
+        done = [int(event.payload) for event in events if event.topic == EFFECT_TOPIC]
         check_once(NAME, done, key_of)
         check_key_order(NAME, ((key_of[revision], revision) for revision in done))
 

@@ -25,7 +25,7 @@ from simulation.node.workloads.handler_checks import (
 from simulation.violation import Violation
 from tremula import effects
 from tremula.effects import Effect
-from tremula.events.event import Event
+from tremula.events.event import Event, ExecutedData
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
@@ -103,9 +103,11 @@ class Handlers(Workload):
         if self.overlaps:
             raise Violation(f"{self.overlaps} times two attempts at one key ran at once")
         check_key_order(NAME, dict.fromkeys(self.ended))
-        done = Counter(int(e.data[0]) for e in events if e.topic == EFFECT_TOPIC)
+        done = Counter(int(e.payload) for e in events if e.topic == EFFECT_TOPIC)
         check_once(NAME, list(done.elements()), wanted)
-        reported = Counter(int(e.data[1]) for e in events if e.topic == EXECUTED)
+        reported = Counter(
+            int(e.data[ExecutedData.REVISION]) for e in events if e.topic == EXECUTED
+        )
         if reported != done:
             differing = sorted(r for r in reported | done if reported[r] != done[r])
             raise Violation(f"not exactly one execution report for: {differing[:10]}")

@@ -43,7 +43,7 @@ from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 from tremula.client import Client
 from tremula.effects import Effect, respond
-from tremula.events.event import Event
+from tremula.events.event import Event, WriteData
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
@@ -180,8 +180,9 @@ class IncomingWebhooks(ClientsWorkload):
         stored = set()
         for event in events:
             if event.topic == WRITES and str(event.key).startswith("tremula/received/"):
-                stored.add(event.data[0][1:].decode(errors="replace"))  # or a body's digest
-                expires_ms = event.data[4]
+                value = event.data[WriteData.VALUE]
+                stored.add(value[1:].decode(errors="replace"))  # or a body's digest
+                expires_ms = event.data[WriteData.EXPIRES_MS]
                 if (
                     expires_ms is None
                     or expires_ms - event.wall_ms < DEDUP_WINDOW_MS - STANDSTILL_MS

@@ -24,7 +24,7 @@ from tremula.client import Client
 from tremula.client.api.jobs.handle import Job
 from tremula.client.effects import publish, submit
 from tremula.errors import JobFailed, Rejected, TremulaError
-from tremula.events.event import Event
+from tremula.events.event import Event, JobData
 
 NUMBER_FROM = 900  # each client number identifies a simulated host
 PRODUCERS, WORKERS = 2, 3
@@ -73,12 +73,12 @@ class Jobs(ClientsWorkload):
         for event in events:
             if event.topic == DONE:
                 done.append(int(event.payload))
-            elif not event.topic.startswith("hooks.job.") or event.data[0] != QUEUE:
+            elif not event.topic.startswith("hooks.job.") or event.data[JobData.QUEUE] != QUEUE:
                 continue  # other workloads have queues of their own
             elif event.topic == "hooks.job.submitted":
-                submitted[event.revision] = event.data[2]
+                submitted[event.revision] = event.data[JobData.NAME]
             elif event.topic != "hooks.job.cancelling":
-                ended[event.data[1]] = event
+                ended[event.data[JobData.ID]] = event
         check_no_repeats("jobs", done)
         completed = {job for job, event in ended.items() if event.topic.endswith(".completed")}
         dead = {job for job, event in ended.items() if event.topic.endswith(".dead")}
@@ -152,7 +152,9 @@ class JobProducer(LoopingClient[Jobs]):
             except TremulaError:
                 return
         events = (e for e in self.world.archive.events[job_id:] if e.topic in ENDS)
-        state = next((ENDS[event.topic] for event in events if event.data[1] == job_id), "running")
+        state = next(
+            (ENDS[event.topic] for event in events if event.data[JobData.ID] == job_id), "running"
+        )
         expect(f"the outcome of waiting for job {job_id}", found, (state, job_id))
 
 

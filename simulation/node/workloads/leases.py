@@ -26,7 +26,7 @@ from tremula import effects
 from tremula.client import Client
 from tremula.client.api.leases.lease import Lease
 from tremula.errors import TremulaError
-from tremula.events.event import Event
+from tremula.events.event import Event, WriteData
 
 CLIENTS = 3
 NUMBER_FROM = 1_100  # each client number identifies a simulated host
@@ -45,7 +45,7 @@ class LeasesWorkload(ClientsWorkload):
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, LeaseClient, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))
         self.valid_s: dict[int, tuple[float, float]] = {}  # by lease: renewal sent, and deadline
-        self._model = LeaseModel(PREFIX, lambda write: int(write.data[0], 16) or None)
+        self._model = LeaseModel(PREFIX, lambda write: int(write.data[WriteData.VALUE], 16) or None)
         self.models = [self._model]
         self._health = Health(world)
         self._leaderless_s: list[float] = []  # the starts of sample intervals without a leader

@@ -25,7 +25,7 @@ from simulation.node.archive import Archive
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats
 from simulation.violation import Violation
 from tremula.client.api.admin.hooks import Handled
-from tremula.events.event import Event
+from tremula.events.event import Event, FailedData
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.context import HookContext
 
@@ -98,8 +98,10 @@ class HandlerCheck:
     def check_handled(self, handled: Handled) -> None:
         """Check that the log already has the outcome that `wait_handled` has just returned."""
         revision, event = handled.revision, self._events.get(handled.revision)
-        # Items 1 and 7 of a failure event are the revision and what became of that event.
-        expected = {e.data[1]: e.data[7] for e in self._failures()}.get(revision, "pending")
+        verdicts = {
+            e.data[FailedData.REVISION]: e.data[FailedData.VERDICT] for e in self._failures()
+        }
+        expected = verdicts.get(revision, "pending")
         if event is None:
             expected = "no_match"
         elif revision in self._effects(self._name):
@@ -112,7 +114,7 @@ class HandlerCheck:
 
     def _failures(self) -> list[Event]:
         failures = (event for event in self._archive.events if event.topic == "hooks.hook.failed")
-        return [event for event in failures if event.data[0] == self._name]
+        return [event for event in failures if event.data[FailedData.HANDLER] == self._name]
 
     def _require(self, condition: object, call: ObservedAttempt, problem: str) -> None:
         if not condition:
@@ -211,8 +213,9 @@ class HandlerCheck:
             if self._is_last(call) and call.outcome != "succeeded"
         }
         for event in self._failures():
-            _, revision, _, _, attempts, _, _, found = event.data
-            if (revision, attempts, found) not in last_attempts:
+            revision = event.data[FailedData.REVISION]
+            attempts = event.data[FailedData.ATTEMPTS]
+            if (revision, attempts, event.data[FailedData.VERDICT]) not in last_attempts:
                 raise Violation(f"{name} gave up wrongly: {event.data}")
             done.append(revision)
         check_no_repeats(name, done)

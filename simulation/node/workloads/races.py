@@ -20,7 +20,7 @@ from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.events.event import Event
+from tremula.events.event import Event, JobData
 
 NUMBER: Final = 1_800  # each client number identifies a simulated host
 NAME: Final = "racer"
@@ -49,8 +49,8 @@ class Races(ClientsWorkload):
                 raise Violation(f"a revocation deleted {key}, which a veto rule keeps")
             if event.topic == "hooks.kv.delete_committed" and not key.startswith(f"{NAME}/"):
                 raise Violation(f"a revocation deleted {key}, outside the grants of its token")
-            if event.topic == "hooks.job.cancelled" and event.data[0] != NAME:
-                raise Violation(f"a token cancelled job {event.data[1]} of another queue")
+            if event.topic == "hooks.job.cancelled" and event.data[JobData.QUEUE] != NAME:
+                raise Violation(f"a token cancelled job {event.data[JobData.ID]} of another queue")
 
 
 class Racer(LoopingClient[Races]):

@@ -13,7 +13,7 @@ from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.events.event import Event
+from tremula.events.event import Event, WriteData
 
 BURST_PROBABILITY = 0.3
 """The share of a client's steps that run several operations concurrently."""
@@ -40,7 +40,7 @@ class Registers(ClientsWorkload):
         from a requested write.
         """
         written = [
-            e.data[0].decode()
+            e.data[WriteData.VALUE].decode()
             for e in events
             if e.topic == "hooks.kv.write_committed" and (e.key or "").startswith("k")
         ]

@@ -32,7 +32,7 @@ from simulation.node.workloads.consumers import Consumers
 from simulation.violation import Violation
 from tremula.client import Client
 from tremula.client.api.groups.delivery import Delivery
-from tremula.events.event import Event
+from tremula.events.event import Event, GroupData, RedriveData, ReplayData
 
 TOPIC = "work.again"
 REPLAYED = "hooks.group.event_replayed"
@@ -69,7 +69,7 @@ class ReplayedGroup(Consumers):
 
     def must_consume(self, event: Event) -> bool:
         if event.topic in (REPLAYED, REDRIVEN):
-            return bool(event.data[0] == self.group)
+            return bool(event.data[GroupData.GROUP] == self.group)
         return super().must_consume(event)
 
     def deliver(self, run: str, delivery: Delivery) -> None:
@@ -87,9 +87,11 @@ class ReplayedGroup(Consumers):
     def expected_delivery(self, record: Event) -> ExpectedDelivery:
         """Return the delivery that a record in the log stands for."""
         if record.topic == REPLAYED:
-            return ExpectedDelivery(record.data[1], True, 0)
+            return ExpectedDelivery(record.data[ReplayData.REVISION], True, 0)
         if record.topic == REDRIVEN:
-            return ExpectedDelivery(record.data[1], True, record.data[4])
+            return ExpectedDelivery(
+                record.data[RedriveData.REVISION], True, record.data[RedriveData.REDRIVES]
+            )
         return ExpectedDelivery(record.revision, False, 0)
 
     def record_redrive(self, pairs: Iterable[Sequence[int]]) -> None:
@@ -108,7 +110,10 @@ class ReplayedGroup(Consumers):
         records = [
             event for event in events if event.topic == REDRIVEN and self.must_consume(event)
         ]
-        found = Counter((record.data[1], record.data[4]) for record in records)
+        found = Counter(
+            (record.data[RedriveData.REVISION], record.data[RedriveData.REDRIVES])
+            for record in records
+        )
         if wanted != found:
             raise Violation(
                 f"{self.group}: dead letters lost or doubled by a redrive: "
@@ -119,7 +124,7 @@ class ReplayedGroup(Consumers):
             if (
                 letter not in missing
                 or record not in records
-                or record.data[1] != of_letter.original
+                or record.data[RedriveData.REVISION] != of_letter.original
             ):
                 raise Violation(f"{self.group}: dead letter {letter} was redriven as {record}")
 
@@ -197,7 +202,9 @@ class Replays(Workload):
             wanted.update(chosen)
         replayed = (event for event in events if event.topic == REPLAYED)
         found = Counter(
-            tuple(event.data[:2]) for event in replayed if event.data[0] in self._groups
+            (event.data[ReplayData.GROUP], event.data[ReplayData.REVISION])
+            for event in replayed
+            if event.data[ReplayData.GROUP] in self._groups
         )
         if wanted != found:
             differences = list(((wanted - found) + (found - wanted)).items())

@@ -21,7 +21,7 @@ from pubsub import log, retention
 from pubsub.consumer_groups.losses import loss_of
 from simulation.node.models import expect
 from simulation.violation import Violation
-from tremula.events.event import Event
+from tremula.events.event import Event, RetentionCapData
 
 CAPPED: Final = "hooks.system.retention_capped"
 TOPIC: Final = "capped.unread"
@@ -48,7 +48,7 @@ def check_cap(original: Machine, random: Random) -> None:
             published += count
             reports += _trim(machine, random)
             _check_log(machine, events_max, published)
-        named = [name for report in reports for name in report.data[1]]  # the reported groups
+        named = [name for report in reports for name in report.data[RetentionCapData.GROUPS]]
         counts = named.count(PROTECTED), named.count(UNPROTECTED)
         expect("the cap's reports of the protected and the unprotected group", counts, (1, 0))
 

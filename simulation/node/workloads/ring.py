@@ -16,7 +16,7 @@ from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.submissions import WRITE, Submission, Submissions
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.events.event import Event
+from tremula.events.event import Event, WriteData
 from tremula.protocol import LINEARIZABLE, LOCAL
 
 CLIENTS = 3
@@ -54,7 +54,7 @@ class Ring(ClientsWorkload):
         for event, following in zip(events, [*events[1:], None], strict=True):
             name = self.submissions.find(event)
             if name is not None and event.topic == WRITE and event.key is not None:
-                current = {**current, event.key: int(event.data[0])}
+                current = {**current, event.key: int(event.data[WriteData.VALUE])}
                 if following is None or self.submissions.find(following) != name:
                     check_ring(current, f"revision {event.revision}")
             states.append(current)

@@ -65,13 +65,13 @@ class Scopes(Workload):
     def check(self, events: Sequence[Event]) -> None:
         """Compare the effects with the writes."""
         key_of = {event.revision: event.key for event in events if event.topic == WRITES}
-        led = [int(e.data[0]) for e in events if e.topic == f"done.{LEADER_HANDLER}"]
+        led = [int(e.payload) for e in events if e.topic == f"done.{LEADER_HANDLER}"]
         check_once(LEADER_HANDLER, led, key_of)
         check_key_order(LEADER_HANDLER, ((key_of[revision], revision) for revision in led))
         done: dict[str, list[int]] = defaultdict(list)
         for event in events:
             if event.topic == f"done.{NODE_HANDLER}":
-                name, revision = event.data[0].decode().split()
+                name, revision = event.payload.decode().split()
                 done[name].append(int(revision))
         for machine in self.world.members():
             found = done[machine.name]

@@ -19,6 +19,7 @@ from simulation.node.models import AppliedStep, expect
 from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, LoopingClient
 from simulation.node.workloads.submissions import WRITE
 from tremula.client import Client
+from tremula.events.event import WriteData
 
 NUMBERS = (5_100, 5_101)  # each client number identifies a simulated host
 KEYS = ("shared/a", "shared/b", "shared/c")
@@ -44,7 +45,11 @@ class SharedKeys(ClientsWorkload):
                 continue
             previous = self._revisions.pop(event.key, 0)
             if event.topic == WRITE:
-                expect(f"the revision that {event.key} had before", event.data[3], previous)
+                expect(
+                    f"the revision that {event.key} had before",
+                    event.data[WriteData.PREVIOUS_REVISION],
+                    previous,
+                )
                 self._revisions[event.key] = event.revision
         stored: Any = connection.execute(
             "SELECT key, mod_revision FROM kv WHERE key BETWEEN ? AND ?", (KEYS[0], KEYS[-1])

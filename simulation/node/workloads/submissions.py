@@ -16,7 +16,7 @@ from typing import Any
 from simulation.history import Outcome
 from simulation.violation import Violation
 from tremula.events.catalogue import HOOK_TOPIC_PREFIX
-from tremula.events.event import Event
+from tremula.events.event import VALUE_OR_PAYLOAD, Event
 
 Planned = tuple[str, str | None, bytes | None]
 """Topic, key, and value or payload.
@@ -125,7 +125,7 @@ def _matches_plan(planned: list[Planned], events: list[Event]) -> bool:
     event = next(remaining, None)
     for topic, key, value in planned:
         if event is not None and (event.topic, event.key) == (topic, key):
-            if value is not None and event.data[0] != value:
+            if value is not None and event.data[VALUE_OR_PAYLOAD] != value:
                 return False
             event = next(remaining, None)
         elif topic != DELETE:

@@ -24,7 +24,7 @@ from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, Re
 from simulation.node.workloads.submissions import DELETE, WRITE, Submission, Submissions
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.events.event import Event
+from tremula.events.event import DeleteData, Event, WriteData
 
 CLIENTS = 3
 NUMBER_FROM = 200  # each client number identifies a simulated host
@@ -79,13 +79,12 @@ class Transactions(ClientsWorkload):
             if event.topic not in (WRITE, DELETE):
                 continue
             assert event.key is not None, "an event of a key"
-            # The key's previous revision, according to the event.
-            before = event.data[3] if event.topic == WRITE else event.data[0]
+            layout = WriteData if event.topic == WRITE else DeleteData
             previous, revision = current.pop(event.key, (None, 0))
-            if before != revision:
+            if event.data[layout.PREVIOUS_REVISION] != revision:
                 raise Violation(f"{event} follows {previous} at {revision}")
             if event.topic == WRITE:
-                current[event.key] = event.data[0].decode(), event.revision
+                current[event.key] = event.data[WriteData.VALUE].decode(), event.revision
 
 
 class TransactionsClient(LoopingClient[Transactions]):

@@ -22,7 +22,7 @@ from simulation.node.workloads.submissions import DELETE, WRITE, Submissions
 from simulation.violation import Violation
 from tremula.client import Client
 from tremula.client.api.events.subscription import Subscription
-from tremula.events.event import Event
+from tremula.events.event import Event, ExpiryData, WriteData
 
 CLIENTS = 3
 NUMBER_FROM = 400  # each client number identifies a simulated host
@@ -53,7 +53,7 @@ class Ttl(ClientsWorkload):
             return False
         changes = _changes(log_of(node))
         newest = {event.key: event for event in changes}.values()
-        if any(event.topic == WRITE and event.data[4] is not None for event in newest):
+        if any(event.topic == WRITE and _expires_ms(event) is not None for event in newest):
             return False
         return not changes or self._watcher.newest == changes[-1].revision
 
@@ -71,26 +71,32 @@ class Ttl(ClientsWorkload):
                 self._check_write(event)
             elif event.topic == EXPIRED:
                 self._check_expiry(event, before)
-        if unexpired := [event for event in current.values() if event.data[4] is not None]:
+        if unexpired := [event for event in current.values() if _expires_ms(event) is not None]:
             raise Violation(f"these never expired: {unexpired}")
 
     def _check_write(self, write: Event) -> None:
         ttl_ms = self.ttls_ms[str(write.correlation_id)]
-        if (write.data[4] is None) is not (ttl_ms is None):
-            raise Violation(f"{write} expires at {write.data[4]}, after {ttl_ms} ms")
+        if (_expires_ms(write) is None) is not (ttl_ms is None):
+            raise Violation(f"{write} expires at {_expires_ms(write)}, after {ttl_ms} ms")
 
     def _check_expiry(self, expiry: Event, write: Event | None) -> None:
-        if write is None or write.data[4] is None:
+        if write is None or _expires_ms(write) is None:
             raise Violation(f"{expiry}: the key had no expiring value")
-        if list(expiry.data[:2]) != [write.revision, write.data[2]]:
+        expired = expiry.data[ExpiryData.PREVIOUS_REVISION], expiry.data[ExpiryData.VERSION]
+        if expired != (write.revision, write.data[WriteData.VERSION]):
             raise Violation(f"{expiry} does not match {write}")
-        if expiry.wall_ms < expiry.data[2]:
+        if expiry.wall_ms < expiry.data[ExpiryData.EXPIRES_MS]:
             raise Violation(f"{expiry} is early by the cluster's clock: {write}")
         name = str(write.correlation_id)
         lived_s = self.seen_s[expiry.revision] - self.begun_s[name]
         ttl_ms = self.ttls_ms[name] or 0
         if lived_s * 1000 < (ttl_ms - ROUNDING_MS) / DRIFT_MAX:
             raise Violation(f"{expiry} after {lived_s:.3f} s: {ttl_ms} ms were requested")
+
+
+def _expires_ms(write: Event) -> int | None:
+    expires_ms: int | None = write.data[WriteData.EXPIRES_MS]
+    return expires_ms
 
 
 def _changes(events: Iterable[Event]) -> list[Event]:

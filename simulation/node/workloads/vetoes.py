@@ -64,7 +64,14 @@ from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
 from tremula.errors import DefiniteError, Vetoed
-from tremula.events.event import Event
+from tremula.events.event import (
+    VALUE_OR_PAYLOAD,
+    Event,
+    JobData,
+    OverrideData,
+    RefusalData,
+    WriteData,
+)
 from tremula.runtime.loading.registry import Registry
 
 NUMBER_FROM: Final = 1_400  # each client number identifies a simulated host
@@ -159,7 +166,7 @@ class Vetoes(ClientsWorkload):
         """
         listed = {each.rule.name: each for each in listing(connection)}
         reports = [event for event in events if event.topic == "hooks.veto.refused"]
-        repeated = Counter((event.data[0], event.log_index) for event in reports)
+        repeated = Counter((event.data[RefusalData.RULE], event.log_index) for event in reports)
         if max(repeated.values(), default=0) > 1:
             raise Violation(
                 f"a veto rule was reported twice at one time: {repeated.most_common(1)}"
@@ -179,9 +186,14 @@ class Vetoes(ClientsWorkload):
                 least, most = objected.count(Outcome.OK), len(objected)
             if not least <= counted <= most or bool(listed[name].passed) != bool(mode and counted):
                 raise Violation(f"the veto rule {name} counts {counted}, not {least} to {most}")
-            if any(event.data[0] == name for event in reports) != (counted > 0 and mode != "audit"):
+            is_reported = any(event.data[RefusalData.RULE] == name for event in reports)
+            if is_reported != (counted > 0 and mode != "audit"):
                 raise Violation(f"the events of the veto rule {name} do not match its count")
-        reasons = Counter(each.data[2] for each in events if each.topic == "hooks.veto.overridden")
+        reasons = Counter(
+            each.data[OverrideData.REASON]
+            for each in events
+            if each.topic == "hooks.veto.overridden"
+        )
         for request in self.requests:
             is_done = request.method == "override" and request.outcome is Outcome.OK
             if is_done and reasons[request.writes[0].id] != 1:
@@ -194,12 +206,12 @@ def _versioned(version: int) -> dict[str, Any]:
 
 def _id_of(event: Event) -> str:
     """Return the id of the write that an event stands for, if it is one of this workload."""
-    if event.topic == "hooks.job.submitted" and event.data[0] == QUEUE:
-        return str(event.data[2])
+    if event.topic == "hooks.job.submitted" and event.data[JobData.QUEUE] == QUEUE:
+        return str(event.data[JobData.NAME])
     is_ours = event.topic == TOPIC or (
         event.topic == WRITTEN and event.key in (*KEYS, *ODD_KEYS, ASK_KEY, "veto/handler")
     )
-    return json.loads(event.data[0])["id"] if is_ours else ""
+    return json.loads(event.data[VALUE_OR_PAYLOAD])["id"] if is_ours else ""
 
 
 def _check_event(event: Event, state: VetoInputs) -> None:
@@ -207,11 +219,14 @@ def _check_event(event: Event, state: VetoInputs) -> None:
     if event.topic == DELETED and event.key in KEYS:
         for name in state.objections([[Write("delete", event.key)]]):
             raise Violation(f"the veto rule {name} forbids {event}")
-    is_dead = event.topic == "hooks.job.dead" and event.data[0] == QUEUE
+    is_dead = event.topic == "hooks.job.dead" and event.data[JobData.QUEUE] == QUEUE
     if is_dead and any(f"{name}: {name}" in str(event.data) for name in RULES):
         raise Violation(f"a veto rule refused the job of a node: {event}")
-    if event.topic == "hooks.veto.refused" and event.data[0] in RULES:
-        name, operation, about, _, mode, _ = event.data
+    if event.topic == "hooks.veto.refused" and event.data[RefusalData.RULE] in RULES:
+        name = event.data[RefusalData.RULE]
+        operation = event.data[RefusalData.OPERATION]
+        about = event.data[RefusalData.ABOUT]
+        mode = event.data[RefusalData.MODE]
         if not state.enabled.get(name):
             raise Violation(f"a refusal by a veto rule that is not active: {event}")
         rule = RULES[name]
@@ -233,7 +248,7 @@ def _check_writes(
     if not found or request.method == "override":
         return
     for write, event in found:
-        if write.operation == "put" and event.data[0] != write.rewritten.value:
+        if write.operation == "put" and event.data[WriteData.VALUE] != write.rewritten.value:
             raise Violation(f"a stored value differs from the transformed one: {event}")
     if request.branches[0][0].id:  # otherwise it begins with a delete, so its position is unknown
         before = states[found[0][1].revision - 1]

@@ -32,7 +32,7 @@ from simulation.node.workloads.webhook_model import (
 )
 from simulation.node.workloads.webhook_receiver import ReceivedRequest, Receiver
 from simulation.violation import Violation
-from tremula.events.event import Event
+from tremula.events.event import DisabledData, Event, FailedData, ReplayData
 
 ROUNDING_S: Final = 0.003
 """Nodes count in whole milliseconds."""
@@ -47,7 +47,8 @@ def check_requests(receiver: Receiver, cluster_id: str) -> None:
     for request in attempts:
         _check_content(receiver, request, cluster_id)
     replayed = Counter(
-        event.data[1] for event in webhook.status_events_of("hooks.group.event_replayed")
+        event.data[ReplayData.REVISION]
+        for event in webhook.status_events_of("hooks.group.event_replayed")
     )
     if unrequested := replayed - Counter(webhook.resends):
         raise Violation(f"{webhook.name} resent events {list(unrequested)} without a request")
@@ -236,7 +237,10 @@ def _check_final_failures(webhook: Webhook, attempts: list[ReceivedRequest]) -> 
         if _ends_attempts(webhook, request) and not (request.is_accepted and request.is_complete)
     }
     for event in webhook.status_events_of("hooks.hook.failed"):
-        _, position, _, _, number, error, _, outcome = event.data
+        position = event.data[FailedData.REVISION]
+        number = event.data[FailedData.ATTEMPTS]
+        error = event.data[FailedData.ERROR]
+        outcome = event.data[FailedData.VERDICT]
         if position not in wanted and "does not match the current pattern" in error:
             continue
         if (position, number) not in last or outcome != verdict:
@@ -257,7 +261,10 @@ def check_disabling(receiver: Receiver, receivers: Iterable[Receiver]) -> None:
             each.is_enabled and each.version is not None for each in states
         ):
             raise _violation(webhook, request, "asked to disable the webhook, which stayed enabled")
-    reasons = [str(event.data[1]) for event in webhook.status_events_of("hooks.hook.disabled")]
+    reasons = [
+        str(event.data[DisabledData.REASON])
+        for event in webhook.status_events_of("hooks.hook.disabled")
+    ]
     same_name = (each for each in receivers if each.webhook.name == webhook.name)
     requested = sum(
         request.directive == "disable" for each in same_name for request in each.attempts
@@ -314,7 +321,10 @@ def check_long_failure(webhook: Webhook, entries: Mapping[int, CommittedEntry]) 
 
 def missing_positions(receiver: Receiver) -> list[int]:
     """Return the positions of expected events that were neither accepted nor abandoned."""
-    done = {event.data[1] for event in receiver.webhook.status_events_of("hooks.hook.failed")}
+    done = {
+        event.data[FailedData.REVISION]
+        for event in receiver.webhook.status_events_of("hooks.hook.failed")
+    }
     done.update(*(request.positions for request in receiver.attempts if request.is_accepted))
     return [position for position in receiver.webhook.expected_events() if position not in done]
 
@@ -348,7 +358,8 @@ def check_history(receiver: Receiver, rows: Sequence[Mapping[str, Any]], now_ms:
         recorded.update(*(request.positions for request in requests[key] if request.is_accepted))
     attempts = {(row["revision"], row["attempt"]) for row in rows if "error" in row}
     for event in webhook.status_events_of("hooks.hook.failed"):
-        _, position, _, _, number, *_ = event.data
+        position = event.data[FailedData.REVISION]
+        number = event.data[FailedData.ATTEMPTS]
         if (webhook.events[position].revision, number) in attempts:
             recorded.add(position)
     return [

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from tremula.events.event import Event
+from tremula.events.event import AuditData, Event, HandlerData, ReplayData
 
 TOPICS: Final = (
     "shop.order.created", "shop.order.paid", "shop.refund.created", "shop.order.item.added",
@@ -105,13 +105,18 @@ class Webhook:
                     self.events[event.revision] = event
             elif self.is_deleted:
                 continue
-            elif event.topic in REDELIVERY_TOPICS and event.data[0] == f"hook.{self.name}":
+            elif (
+                event.topic in REDELIVERY_TOPICS
+                and event.data[ReplayData.GROUP] == f"hook.{self.name}"
+            ):
                 self.status_events.append(event)
-                # The event's data starts with the group and the original revision.
-                self.events[event.revision] = log[event.data[1] - 1]
-            elif event.topic == "hooks.audit.changed" and event.data[2] == self.name:
-                self._apply_request(event.revision, event.data[1])  # the name of the request
-            elif event.topic.startswith(STATUS_TOPIC_PREFIXES) and event.data[0] == self.name:
+                self.events[event.revision] = log[event.data[ReplayData.REVISION] - 1]
+            elif event.topic == "hooks.audit.changed" and event.data[AuditData.NAME] == self.name:
+                self._apply_request(event.revision, event.data[AuditData.REQUEST])
+            elif (
+                event.topic.startswith(STATUS_TOPIC_PREFIXES)
+                and event.data[HandlerData.HANDLER] == self.name
+            ):
                 self._apply_status_event(event)
         self.read_up_to = len(log)
 

@@ -40,7 +40,14 @@ from simulation.node.workloads.webhook_receiver import MachineSender, Receiver, 
 from simulation.violation import Violation
 from tremula.client import Client
 from tremula.errors import TremulaError
-from tremula.events.event import Event
+from tremula.events.event import (
+    DisabledData,
+    Event,
+    FailedData,
+    RedriveData,
+    RegisteredData,
+    ReplayData,
+)
 
 Step = Callable[["Client"], Awaitable[None]]
 PATTERNS: Final = ("shop.*.*", "shop.order.>", "shop.*.created", "shop.order.*")
@@ -261,7 +268,8 @@ class Owner(LoopingClient[SharedState]):
         self._learn_secret(version, response.result)
         # The old secrets expire `overlap_ms` after the rotation, by the clock of the node that
         # handled it. That clock may jump, so the model keeps an earliest and a latest end.
-        node = self.webhook.status_events_of("hooks.hook.registered")[-1].data[2]
+        registered = self.webhook.status_events_of("hooks.hook.registered")[-1]
+        node = registered.data[RegisteredData.NODE]
         first_ms, last_ms = self.workload.senders[node].wall_range_ms(began_s)
         overlap_ms = DAY_MS if overlap_ms is None else overlap_ms
         version.secrets[1:] = [
@@ -381,11 +389,14 @@ class Owner(LoopingClient[SharedState]):
         webhook = self.webhook
         if webhook.on_failure != "dead_letter":
             return {}
-        again = {event.data[1] for event in webhook.status_events_of(*REDELIVERY_TOPICS)}
+        again = {
+            event.data[ReplayData.REVISION]
+            for event in webhook.status_events_of(*REDELIVERY_TOPICS)
+        }
         return {
-            event.data[1]: event
+            event.data[FailedData.REVISION]: event
             for event in webhook.status_events_of("hooks.hook.failed")
-            if webhook.events[event.data[1]].revision not in again
+            if webhook.events[event.data[FailedData.REVISION]].revision not in again
         }
 
     async def _resend(self, client: Client) -> None:
@@ -423,7 +434,7 @@ class Owner(LoopingClient[SharedState]):
             for each in self.webhook.status_events_of(REDELIVERY_TOPICS[1])
             if each.revision > before
         ]
-        recovered = {event.data[1] for event in redriven}
+        recovered = {event.data[RedriveData.REVISION] for event in redriven}
         for revision, event in dead_letters.items():
             if event.wall_ms >= since_ms and revision not in recovered:
                 raise Violation(f"recover {self._name} left dead letter {revision} in place")
@@ -456,7 +467,7 @@ class Owner(LoopingClient[SharedState]):
             await self._enable(client)
             return "it cannot be enabled"
         again = [
-            (event.data[1], event.revision)
+            (event.data[ReplayData.REVISION], event.revision)
             for event in webhook.status_events_of(*REDELIVERY_TOPICS)
         ]
         for revision, before in self._resent:
@@ -526,6 +537,6 @@ class Owner(LoopingClient[SharedState]):
         is_paused = False
         for event in webhook.status_events_of("hooks.hook.disabled", "hooks.hook.enabled"):
             if event.topic == "hooks.hook.disabled":
-                is_paused = event.data[1] == PAUSED
+                is_paused = event.data[DisabledData.REASON] == PAUSED
             elif is_paused and not any(a < event.revision <= b for a, b in self.enables):
                 raise Violation(f"{webhook.name} was enabled at {event.revision} without a request")

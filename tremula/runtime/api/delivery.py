@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 from tremula.events import publisher
 from tremula.events.addressing import TIMER_FIRED, resolve
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
-from tremula.events.event import Event
+from tremula.events.event import Event, PublishedData
 from tremula.events.key_changes import KEY_CHANGED, RESET, KeyChange
 from tremula.events.topics import is_reserved
 from tremula.values import exact_json, zoned_json
@@ -154,7 +154,7 @@ class Delivery(NamedTuple):
     def _synthetic_payload(self, loads: Callable[[str], Any]) -> dict[str, Any]:
         if self.event.is_erased:
             return {"erased": True}
-        loaded = loads(self.event.data[0].decode())
+        loaded = loads(self.event.data[PublishedData.PAYLOAD].decode())
         return loaded if isinstance(loaded, dict) else {"payload": loaded}
 
     def to_wire(self) -> list[object]:
@@ -190,10 +190,10 @@ def to_delivery(event: Event) -> Delivery:
     """Return the delivery for `event`."""
     if event.topic != TRIGGER_TOPIC:
         return Delivery(event, event.topic, False)
-    body, content_type, headers = event.data[:3]
-    topic = headers[TRIGGER_HEADER]
+    topic = event.data[PublishedData.HEADERS][TRIGGER_HEADER]
     if not is_reserved(topic):
-        event = event._replace(topic=topic, data=(body, content_type, None))
+        without_headers = (*event.data[: PublishedData.HEADERS], None)
+        event = event._replace(topic=topic, data=without_headers)
     return Delivery(event, topic, True)
 
 

@@ -40,7 +40,7 @@ from pubsub.group_state import job_tables
 from pubsub.lookup import EventLookup
 from pubsub.pattern_index import PatternIndex
 from tremula.events import addressing, sources
-from tremula.events.event import Event, expand_meta
+from tremula.events.event import CarrierData, Event, FailedData, GroupData, JobData, expand_meta
 from tremula.events.key_changes import KEY_CHANGED
 from tremula.events.topics import is_reserved, split_patterns
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -104,11 +104,12 @@ def _build(
     builder.add_pending_timers()
     graph = builder.graph
     vertices, edges, omitted = graph.select(only)
-    # A failure's data has the handler at position 0, and what became of the event at position 7.
     skipped = Counter(
-        event.data[0]
+        event.data[FailedData.HANDLER]
         for event, _ in window
-        if event.topic == FAILED and event.data[7] == SKIPPED and event.wall_ms >= now_ms - rate_ms
+        if event.topic == FAILED
+        and event.data[FailedData.VERDICT] == SKIPPED
+        and event.wall_ms >= now_ms - rate_ms
     )
     handlers = {
         name: {**row, "problem": "; ".join(_problems(row, skipped[name])) or None}
@@ -287,7 +288,8 @@ class _Builder:
         writer = self._writer_of(source, event.causation_id)
         targets = self._topic_vertices(to_delivery(event).topic)
         if event.topic == SUBMITTED:
-            queue, _, name = event.data[:3]
+            queue = event.data[JobData.QUEUE]
+            name = event.data[JobData.NAME]
             if (queue, name) in self._workflows and (source or "").startswith(sources.GROUP):
                 writer = self._trigger_of(event)
             return _Flow(writer, (*targets, Vertex("queue", queue)), job=name)
@@ -296,14 +298,16 @@ class _Builder:
         return _Flow(writer, targets)
 
     def _addressed_flow(self, event: Event, source: str | None) -> _Flow | None:
-        definition = self._definitions.get(handler_of(event.data[0]) or "")
+        definition = self._definitions.get(handler_of(event.data[GroupData.GROUP]) or "")
         if definition is None:
             return None
         flow = partial(_Flow, kind=_ADDRESSED_KINDS[event.topic], recipient=definition.name)
         if event.topic == KEY_CHANGED:
             return flow(None, (Vertex("keys", definition.keys or ""),))
         own = split_patterns(definition.pattern.text)
-        targets = (each for each in self._topic_vertices(event.data[1]) if each.name in own)
+        targets = (
+            each for each in self._topic_vertices(event.data[CarrierData.TOPIC]) if each.name in own
+        )
         return flow(self._writer_of(source, event.causation_id), tuple(targets))
 
     def _key_vertices(self, key: str) -> tuple[Vertex, ...]:

@@ -40,7 +40,7 @@ from pubsub.index import event_query
 from pubsub.index.event_query import Filter, IndexPart, MatchPage
 from pubsub.lookup import EventLookup
 from tremula.events import addressing, sources
-from tremula.events.event import ERASED_TEXT, Event
+from tremula.events.event import ERASED_TEXT, Event, FailedData, GroupData, JobData, RegisteredData
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.events.topics import compiled
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -141,10 +141,12 @@ class _Reader:
 
     def _load_first_revisions(self, oldest: Event) -> None:
         """Find the handlers that were registered after an event, and so never got older ones."""
-        # The data of such an event is [handler, version, node, kind of change].
-        wanted = Filter(compiled(REGISTERED), accepts=lambda each: each.data[3] == "registered")
+        wanted = Filter(
+            compiled(REGISTERED),
+            accepts=lambda each: each.data[RegisteredData.CHANGE] == "registered",
+        )
         for event in self._following(oldest, wanted).events:
-            definition = self._definitions.get(event.data[0])
+            definition = self._definitions.get(event.data[RegisteredData.HANDLER])
             if definition is not None and definition.start != "earliest":
                 start = definition.start if isinstance(definition.start, int) else event.revision
                 self._first_revisions[definition.name] = start
@@ -158,7 +160,7 @@ class _Reader:
 
     def _is_shown(self, event: Event) -> bool:
         if event.topic == KEY_CHANGED:
-            handler = handler_of(event.data[0]) or ""
+            handler = handler_of(event.data[GroupData.GROUP]) or ""
             if _accompanies_write(event) or not self._viewer.sees_handler(handler):
                 return False
         return self._viewer.may_read(self._delivery(event).event)
@@ -169,7 +171,9 @@ class _Reader:
 
     def _describe(self, event: Event) -> Row:
         delivery = self._delivery(event)
-        topic = f"{event.data[0]}/{event.data[2]}" if event.topic == SUBMITTED else delivery.topic
+        topic = delivery.topic
+        if event.topic == SUBMITTED:
+            topic = f"{event.data[JobData.QUEUE]}/{event.data[JobData.NAME]}"
         source = self._lookup.source_at(self._state, event.revision)
         return {
             "revision": event.revision,
@@ -201,7 +205,8 @@ class _Reader:
         assert batch is not None, "the write was read from this snapshot"
 
         def is_of_write(change: Event) -> bool:
-            return change.data[1] == write.revision and _accompanies_write(change)
+            revision = KeyChange.of(change.data).revision
+            return revision == write.revision and _accompanies_write(change)
 
         wanted = Filter(compiled(KEY_CHANGED), write.key, accepts=is_of_write)
         return self._following(write, wanted, batch[1] - 1).events
@@ -222,10 +227,12 @@ class _Reader:
             if outcome := self._outcome(definition, event, delivery, has_written=name in writes):
                 outcomes[name] = outcome
         for failure in self._failures(event, delivery, caused):
-            name, revision, _, _, _, error, _, verdict = failure.data[:8]
+            name = failure.data[FailedData.HANDLER]
+            revision = failure.data[FailedData.REVISION]
+            verdict = failure.data[FailedData.VERDICT]
             has_recovered = verdict == RETRY and outcomes.get(name, _PENDING) != _PENDING
             if revision == event.revision and self._viewer.sees_handler(name) and not has_recovered:
-                outcomes[name] = verdict, error
+                outcomes[name] = verdict, failure.data[FailedData.ERROR]
         for name, (state, error) in sorted(outcomes.items()):
             current = self._definitions.get(name)
             yield {

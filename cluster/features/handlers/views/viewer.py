@@ -14,7 +14,7 @@ from cluster.features.handlers.permissions import own_handlers
 from hooks.configuration.definition import HandlerDefinition
 from hooks.replicated import registrations
 from tremula.events import sources
-from tremula.events.event import JOB_SUBMITTED, SYSTEM_TOPICS, Event
+from tremula.events.event import JOB_SUBMITTED, SYSTEM_TOPICS, Event, JobData
 
 SUBMITTED = SYSTEM_TOPICS[JOB_SUBMITTED]
 
@@ -34,7 +34,7 @@ class Viewer:
     def may_read(self, event: Event) -> bool:
         """Check an event. For one that is addressed to a group, pass what it delivers."""
         if event.topic == SUBMITTED:
-            return self.allows(Need("jobs.read", event.data[0]))
+            return self.allows(Need("jobs.read", event.data[JobData.QUEUE]))
         return self._grants is None or self.allows(*needs_for_event(event))
 
     def sees_handler(self, name: str) -> bool:
