@@ -135,12 +135,13 @@ class Tracer:
         self.erasure = erasure
         self._connection = connection
         self._origin = origin
-        self._follows_rules = version >= kept_values.SINCE
-        self.follows_origins = version >= origin_table.SINCE
+        self._version = version
         self.queues: dict[str, int] = {}
         """The queues of erased jobs, each with the last revision at which a rule may quote one."""
         subject = erasure.subject
-        self._question = question_header(subject) if self._follows_rules and subject else None
+        self._question = question_header(subject) if subject else None
+        if version < kept_values.SINCE:
+            self._question = None
         self._needles: list[bytes] = [msgpack.packb(subject)] if erasure.kind == KEY else []
         if self._question is not None:
             self._needles.append(self._question[1].encode())
@@ -203,28 +204,14 @@ class Tracer:
         if topic == _FAILED:
             failed_event = data[FailedData.REVISION : FailedData.ATTEMPTS]
             return self.is_target(*failed_event) or self.is_marked(data[FailedData.REVISION])
-        if topic == _DEAD and self.follows_origins and erasure.kind == EVENT:
-            # The job may be deleted, and retention may have removed the submissions that led to it.
-            is_named = erasure.last_revision in (data[JobData.ID], event.correlation_id)
-            return is_named or self.is_marked(data[JobData.ID])
         if topic == _DEAD:
-            return self.is_marked(data[JobData.ID])
+            return self._reaches_dead_job(event)
         if topic == REPLAYED:
             return self.is_marked(data[ReplayData.REVISION])
         if topic == SUBMITTED:
             return self.is_marked(event.causation_id)
         if topic in (_REFUSED, _OVERRIDDEN):
-            # A later put that would have kept the value shows it to the rules again.
-            is_put = (
-                self._follows_rules
-                and topic == _REFUSED
-                and data[RefusalData.OPERATION] == Operation.PUT
-            )
-            until = erasure.id if erasure.kind == KEY or is_put else erasure.last_revision + 1
-            about = data[RefusalData.ABOUT if topic == _REFUSED else OverrideData.ABOUT]
-            return about is not None and about == erasure.subject and (
-                erasure.first_revision <= revision <= until
-            )  # fmt: skip
+            return self._reaches_veto_report(event)
         if topic in _LOCKS:
             # The search for what rules made of a job also reads the log before the value.
             first = erasure.first_revision if self.queues else revision
@@ -244,6 +231,30 @@ class Tracer:
             and not event.is_system
             and self._question in event.headers.items()
         )
+
+    def _reaches_dead_job(self, event: Event) -> bool:
+        erasure = self.erasure
+        job_id = event.data[JobData.ID]
+        if self._version < origin_table.SINCE:
+            return self.is_marked(job_id)
+        # The job may be deleted, and retention may have removed the submissions that led to it.
+        is_named = erasure.kind == EVENT and erasure.last_revision in (job_id, event.correlation_id)
+        return is_named or self.is_marked(job_id)
+
+    def _reaches_veto_report(self, event: Event) -> bool:
+        erasure = self.erasure
+        until = erasure.last_revision + 1
+        if self._may_repeat_value(event) or erasure.kind == KEY:
+            until = erasure.id
+        about = event.data[RefusalData.ABOUT if event.topic == _REFUSED else OverrideData.ABOUT]
+        is_about_subject = about is not None and about == erasure.subject
+        return is_about_subject and erasure.first_revision <= event.revision <= until
+
+    def _may_repeat_value(self, report: Event) -> bool:
+        """Check for a refused put. One that keeps the value shows it to the rules again."""
+        if self._version < kept_values.SINCE:
+            return False
+        return report.topic == _REFUSED and report.data[RefusalData.OPERATION] == Operation.PUT
 
     def _may_quote_job(self, event: Event) -> bool:
         queue = _checked_queue(event) if self.queues else None

@@ -25,24 +25,6 @@ from tremula.jobs.options import EVENT_HEADER
 SINCE: Final = 11  # entry version
 
 
-def has_erased_origin(
-    connection: apsw.Connection, tracer: Tracer, job_id: int, content: bytes
-) -> bool:
-    """Check whether a job is the child of an erased run, or was started by the erased event.
-
-    Only for entry version 11, which records no origins.
-    """
-    parent = connection.execute("SELECT run FROM workflow_children WHERE id = ?", (job_id,)).get
-    if parent is not None:
-        return is_erased(connection, tracer, parent)
-    if EVENT_HEADER.encode() not in content:
-        return False
-    headers = SubmittedData(*msgpack.unpackb(content)).headers or {}
-    revision, _, key = headers.get(EVENT_HEADER, "").partition(" ")
-    is_number = revision.isascii() and revision.isdecimal() and len(revision) < 20
-    return is_number and tracer.is_target(int(revision), WRITTEN, key)
-
-
 def is_erased(connection: apsw.Connection, tracer: Tracer, job_id: int) -> bool:
     """Check whether this erasure covers all data of a job, which may have been deleted."""
     # Without a topic and a key, this tests whether the erasure names the job's own id.
@@ -103,3 +85,21 @@ def erase_child(connection: apsw.Connection, tracer: Tracer, job_id: int) -> int
     statement = "UPDATE workflow_children SET result = NULL, error = ? WHERE id = ?"
     connection.execute(statement, (ERASED_TEXT, job_id))
     return int(size)
+
+
+def released_has_erased_origin(
+    connection: apsw.Connection, tracer: Tracer, job_id: int, content: bytes
+) -> bool:
+    """Before entry version 12, no origins were recorded, so version 11 infers them.
+
+    Check whether a job is the child of an erased run, or was started by the erased event.
+    """
+    parent = connection.execute("SELECT run FROM workflow_children WHERE id = ?", (job_id,)).get
+    if parent is not None:
+        return is_erased(connection, tracer, parent)
+    if EVENT_HEADER.encode() not in content:
+        return False
+    headers = SubmittedData(*msgpack.unpackb(content)).headers or {}
+    revision, _, key = headers.get(EVENT_HEADER, "").partition(" ")
+    is_number = revision.isascii() and revision.isdecimal() and len(revision) < 20
+    return is_number and tracer.is_target(int(revision), WRITTEN, key)

@@ -28,7 +28,7 @@ from pubsub import log
 from pubsub.group_state import reservations
 from pubsub.publishing import delayed
 from tremula.events.addressing import CARRIERS, original_revision
-from tremula.events.event import AUDIT_CHANGED, CarrierData
+from tremula.events.event import AUDIT_CHANGED, CarrierData, Event
 from tremula.limits.keys import ERASURES_KEPT_MAX, ERASURES_RUNNING_MAX, KEY_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -97,12 +97,9 @@ def _target_event(apply: ApplyContext, erasure: Erasure, revision: Any) -> Rejec
     if event is not None and (original := original_revision(event)) is not None:
         revision, event = original, apply.event_at(original)
     erasure.last_revision = revision
-    if apply.version >= kept_values.SINCE:
-        # Puts with etcd's `ignore_value` repeat a value, so erase the whole run of such writes.
-        key = event.key if event is not None and event.topic == WRITTEN else None
-        if (run := kept_values.find(apply.connection, revision, key)) is not None:
-            erasure.subject, revision, erasure.last_revision = run
-            event = apply.event_at(revision)
+    if (run := _writes_of_value(apply, revision, event)) is not None:
+        erasure.subject, revision, erasure.last_revision = run
+        event = apply.event_at(revision)
     # Start at the first event of its log entry: a veto rule's objection there may quote the value.
     erasure.first_revision = revision if event is None else revision - event.ordinal
     if event is not None and event.topic == WRITTEN and event.key is not None:
@@ -113,13 +110,28 @@ def _target_event(apply: ApplyContext, erasure: Erasure, revision: Any) -> Rejec
         erasure.subject = event.topic
     elif event is not None and event.topic in CARRIERS:
         erasure.subject = event.data[CarrierData.TOPIC]
-    if apply.version >= kept_values.SINCE:
-        at = {**position(erasure), "origin": revision}
-        active = apply.states[RuleCache].active
-        if active is not None and any(rule.ask for rule in active.rules):
-            at["log"] = 0  # such a rule has published the value earlier: scan the whole log
-        erasure.scan = msgpack.packb(at)
+    _set_scan_start(apply, erasure, origin=revision)
     return None
+
+
+def _writes_of_value(
+    apply: ApplyContext, revision: int, event: Event | None
+) -> tuple[str, int, int] | None:
+    """Return the key, first and last revision of a value that etcd's `ignore_value` repeated."""
+    if apply.version < kept_values.SINCE:
+        return None
+    key = event.key if event is not None and event.topic == WRITTEN else None
+    return kept_values.find(apply.connection, revision, key)
+
+
+def _set_scan_start(apply: ApplyContext, erasure: Erasure, origin: int) -> None:
+    if apply.version < kept_values.SINCE:
+        return
+    at = {**position(erasure), "origin": origin}
+    active = apply.states[RuleCache].active
+    if active is not None and any(rule.ask for rule in active.rules):
+        at["log"] = 0  # such a rule has published the value earlier: scan the whole log
+    erasure.scan = msgpack.packb(at)
 
 
 def _target_delayed(apply: ApplyContext, erasure: Erasure, delayed_id: Any) -> Rejection | None:

@@ -36,7 +36,7 @@ from cluster.features.erasure.events import (
 )
 from cluster.features.erasure.table import KEY, Erasure
 from cluster.features.etcd.operations import raise_floor
-from cluster.features.workflows import released_origins
+from cluster.features.workflows import origin_table, released_origins
 from hooks.attempts.job_submission import EVENT_TYPE
 from hooks.limits import ERASURE_PAUSE_MS
 from hooks.replicated.registrations import record_change
@@ -106,9 +106,9 @@ class Slice:
 
     def _places(self) -> tuple[Callable[[Slice], bool], ...]:
         """Return the places of the cluster's entry version, so that all nodes scan the same."""
-        if self._tracer.follows_origins:
-            return _PLACES
-        return _PLACES_OF_11 if self._apply.version >= idempotency.KEYS_SINCE else _FIRST_PLACES
+        if self._apply.version < origin_table.SINCE:
+            return _released_places(self._apply.version)
+        return _PLACES
 
     def _mark(self, revision: int, is_changed: bool) -> None:
         """Mark an event or job. Only a change or an old revision calls for another round, so that
@@ -123,8 +123,10 @@ class Slice:
         Those events name only the queue, and may precede the job's submission. So the next round
         reads the whole log again.
         """
+        if self._apply.version < origin_table.SINCE:
+            return
         queues = self._tracer.queues
-        if not self._tracer.follows_origins or (queue in queues and not is_changed):
+        if queue in queues and not is_changed:
             return
         if self._connection.execute("SELECT 1 FROM veto_state").get:  # there have been rules
             queues[queue] = self._apply.revision
@@ -229,6 +231,8 @@ class Slice:
 
     def _runs(self) -> bool:
         """Erase jobs by their origin. A parent precedes its children, even once it is deleted."""
+        if self._apply.version < origin_table.SINCE:
+            return True
         connection = self._connection
         if released_origins.is_tracing(connection):
             self._erasure.due_ms = self._apply.elapsed_ms + ERASURE_PAUSE_MS
@@ -256,15 +260,12 @@ class Slice:
 
     def _jobs(self) -> bool:
         """Erase a job that is the target, and the jobs whose payload is an erased event."""
-        if self._tracer.follows_origins and not self._runs():
+        if not self._runs():
             return False
         query = "SELECT content FROM job_contents WHERE id = ?"
         for (job_id,) in self._rows("job_contents", "id", "length(content)", "job"):
             packed = self._connection.execute(query, (job_id,)).get
-            if self._tracer.is_target(job_id, "", None) or (
-                self._apply.version == journals.SINCE
-                and journals.has_erased_origin(self._connection, self._tracer, job_id, packed)
-            ):
+            if self._is_target_job(job_id, packed):
                 self._erase_job(job_id, b"", ERASED_TYPE)
             elif _JOB_OF_EVENT in packed:
                 self._budget -= 2 * _ROW_COST
@@ -274,6 +275,14 @@ class Slice:
                 ):
                     self._erase_job(job_id, payload, EVENT_TYPE)
         return self._budget > 0
+
+    def _is_target_job(self, job_id: int, content: bytes) -> bool:
+        is_named = self._tracer.is_target(job_id, "", None)
+        if self._apply.version == journals.SINCE:
+            return is_named or journals.released_has_erased_origin(
+                self._connection, self._tracer, job_id, content
+            )
+        return is_named
 
     def _erased_delivery(self, payload: bytes) -> bytes | None:
         """Return the payload of a job that a handler made from an event, if it must be erased."""
@@ -526,7 +535,8 @@ def position(erasure: Erasure) -> dict[str, Any]:
 
 
 _BY_EVENT: Final = "group_id, revision"
-_FIRST_PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
+# A scan stores its index here, so new places go last.
+_PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
     Slice._dead_letters,
     Slice._jobs,
     lambda s: s._edit("dead_letters", _BY_EVENT, "error", s._erased_error),
@@ -539,17 +549,18 @@ _FIRST_PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
     Slice._key_history,
     Slice._session_results,
     Slice._log,
-)
-_PLACES_OF_11: Final[tuple[Callable[[Slice], bool], ...]] = (
-    *_FIRST_PLACES,  # older entry versions have only these
     Slice._idempotent_results,
     lambda s: s._erase_rows("workflow_entries", "run, number", "event", journals.erase_entry),
     lambda s: s._erase_rows("workflow_signals", "run, name, number", "name", journals.erase_signal),
     lambda s: s._erase_rows("workflow_children", "id", "name", journals.erase_child),
-)
-_PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
-    *_PLACES_OF_11,
     Slice._entry_labels,
     lambda s: s._erase_rows("workflow_run_details", "id", "status", runs.erase_status),
     Slice._run_ids_in_results,
 )
+
+
+def _released_places(version: int) -> tuple[Callable[[Slice], bool], ...]:
+    """Before entry version 12, a round ended earlier."""
+    if version < idempotency.KEYS_SINCE:
+        return _PLACES[: _PLACES.index(Slice._idempotent_results)]
+    return _PLACES[: _PLACES.index(Slice._entry_labels)]
