@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 from simulation.history import History, Kind, Operation, Outcome, quoted
@@ -68,10 +69,10 @@ def check(history: History, *, looks_max: int = VISITS_MAX) -> Verdict:
     undecided: Undecided | None = None
     for key, of_key in operations.items():
         search = _Search(_steps(of_key))
-        answer = search.run(looks_max)
-        if answer is False:
+        result = search.run(looks_max)
+        if result is _Result.NO_ORDER:
             return NotLinearizable(key, _explanation(key, of_key, search))
-        if answer is None:
+        if result is _Result.UNDECIDED:
             undecided = undecided or Undecided(key, looks_max)
         orders[key] = tuple(search.order())
     return undecided or Linearizable(orders)
@@ -192,6 +193,12 @@ def _transition(operation: Operation, numbers: Mapping[str | None, int]) -> tupl
 _HEAD = 0
 
 
+class _Result(Enum):
+    FOUND = auto()
+    NO_ORDER = auto()
+    UNDECIDED = auto()
+
+
 class _Search:
     """Depth-first search over the orders of one key's steps.
 
@@ -256,12 +263,12 @@ class _Search:
         self._after: list[int] = [*range(1, places), -1]
         self._before: list[int] = [*range(-1, places - 1)]
 
-    def run(self, looks_max: int) -> bool | None:
-        """Return whether a valid order exists, or None if `looks_max` visits were not enough."""
+    def run(self, looks_max: int) -> _Result:
+        """Search for a valid order, with at most `looks_max` visits."""
         place = self._after[_HEAD]
         for _ in range(looks_max):
             if self._done == self._required:
-                return True
+                return _Result.FOUND
             n = self._step_of[place]
             if self._call_of[n] == place:
                 place = self._after[_HEAD] if self._try(n) else self._after[place]
@@ -271,9 +278,9 @@ class _Search:
                 self._keep_longest()
                 back = self._backtrack()
                 if back is None:
-                    return False
+                    return _Result.NO_ORDER
                 place = back
-        return True if self._done == self._required else None
+        return _Result.FOUND if self._done == self._required else _Result.UNDECIDED
 
     def order(self) -> list[Operation]:
         """Return the operations placed so far, in order."""

@@ -17,7 +17,6 @@ the caller repeats the evaluation in a worker process (`evaluator`).
 """
 
 from functools import cached_property, lru_cache
-from math import inf
 from typing import Final, NamedTuple
 
 from hooks.conditions.clauses import REGEX_COST, VARIABLES, Clause, Read, clauses_of
@@ -237,7 +236,7 @@ class _CompiledClause:
 
     def _check_inline(self, variables: Variables, cost: int) -> None:
         """Raise TooCostly unless this is the worker or the clause only scans long strings."""
-        if variables.inline_cost_left == inf:
+        if not variables.is_inline:
             return
         paths = (each if each.field else each[:1] for each in self.clause.reads)
         if self._only_scans and not any(

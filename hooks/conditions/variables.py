@@ -43,11 +43,20 @@ class TooCostly(Exception):
 class Variables:
     """The variables of one event, computed lazily and shared by the clauses of one condition."""
 
-    __slots__ = ("_delivery", "_sizes", "_values", "cost_left", "inline_cost_left", "is_plain")
+    __slots__ = (
+        "_delivery",
+        "_sizes",
+        "_values",
+        "cost_left",
+        "inline_cost_left",
+        "is_inline",
+        "is_plain",
+    )
 
     def __init__(self, delivery: Delivery | None, inline: bool = False) -> None:
         """With `inline`, whatever may take too long for the event loop raises TooCostly."""
         self.cost_left = CONDITION_COST_MAX
+        self.is_inline = inline
         self.inline_cost_left = INLINE_COST_MAX if inline else inf
         self.is_plain = True  # whether the library takes every checked value without `adapt`
         self._delivery = delivery
@@ -113,7 +122,7 @@ class Variables:
         if variable == "event":
             return {name: field(self._delivery) for name, field in _EVENT_GETTERS.items()}
         if variable == "data":
-            if self.inline_cost_left < inf and _is_large_document(self._delivery):
+            if self.is_inline and _is_large_document(self._delivery):
                 raise TooCostly
             try:
                 return self._delivery.payload()
@@ -123,7 +132,7 @@ class Variables:
         found = _document(self.value("data")) if text is None else text
         if not isinstance(found, str):
             return found  # a triggered event's payload is already parsed
-        if len(found) > INLINE_JSON_CHARS_MAX and self.inline_cost_left < inf:
+        if len(found) > INLINE_JSON_CHARS_MAX and self.is_inline:
             raise TooCostly
         return _parsed(found)
 

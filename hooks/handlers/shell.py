@@ -15,6 +15,7 @@ import shutil
 from codecs import getincrementaldecoder
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
+from enum import Enum
 from typing import Final
 
 import trio
@@ -42,6 +43,12 @@ BASE_ENVIRONMENT: Final = {"PATH": "/usr/local/bin:/usr/bin:/bin", "LC_ALL": "C.
 ATTEMPT_VARIABLE: Final = "TREMULA_HOOK_ATTEMPT"  # set for every command
 HANDLER_VARIABLE: Final = "TREMULA_HOOK_HANDLER"
 KEEP_VARIABLE: Final = "TREMULA_HOOK_KEEP_BACKGROUND"  # exempts a command from `orphans`
+
+
+class _Ending(Enum):
+    EXITED = "exited"
+    TIMEOUT = "timeout"
+    CANCELLED = "cancelled"  # and killed, because another node may run the attempt
 
 
 @dataclass(eq=False, repr=False)
@@ -78,24 +85,24 @@ class ShellRunner(Runner):
             return self._failed(FailureKind.ERROR, f"cannot be started: {reason}")
         printed = OutputTail(settings.output_bytes_max, attempt.job_output)
         errors = OutputTail(settings.output_bytes_max, attempt.job_output)
-        stopped: bool | None = None  # None: cancelled, and killed because another node may run it
+        ending = _Ending.CANCELLED
         try:
             async with command.communicate(stdin_bytes(attempt), printed.add, errors.add):
-                stopped = await self._wait(command, attempt)
+                ending = await self._wait(command, attempt)
         finally:
-            self._audit(attempt, command.process, started_at, stopped, printed, errors)
-        return self._outcome(attempt, command.process.returncode, stopped, printed, errors)
+            self._audit(attempt, command.process, started_at, ending, printed, errors)
+        return self._outcome(attempt, command.process.returncode, ending, printed, errors)
 
     def _outcome(
         self,
         attempt: Attempt,
         status: int | None,
-        stopped: bool,
+        ending: _Ending,
         printed: "OutputTail",
         errors: "OutputTail",
     ) -> Outcome:
         output = keep_tail(_joined(printed, errors), self.limits.output_shown_bytes_max)
-        if stopped:
+        if ending is _Ending.TIMEOUT:
             timeout_ms = attempt.handler.timeout_ms
             how = f"stopped at its timeout of {timeout_ms} ms ({describe_status(status)})"
             return self._failed(FailureKind.TIMEOUT, how, errors, output)
@@ -106,22 +113,22 @@ class ShellRunner(Runner):
             return self._failed(FailureKind.ERROR, describe_status(status), errors, output, final)
         return Succeeded(output=output)
 
-    async def _wait(self, command: Command, attempt: Attempt) -> bool:
-        """Wait for the command to exit, or stop it at its timeout. Return whether it timed out."""
+    async def _wait(self, command: Command, attempt: Attempt) -> _Ending:
+        """Wait for the command to exit, or stop it at its timeout."""
         with trio.move_on_after(attempt.timeout_seconds):
             async with forward_cancellation(attempt, command.request_stop):
                 await command.process.wait()
         if command.process.returncode is not None:
-            return False
+            return _Ending.EXITED
         await command.stop(self.limits.shell_grace_ms / 1000)
-        return True
+        return _Ending.TIMEOUT
 
     def _audit(
         self,
         attempt: Attempt,
         process: trio.Process,
         started_at: float,
-        stopped: bool | None,
+        ending: _Ending,
         printed: "OutputTail",
         errors: "OutputTail",
     ) -> None:
@@ -138,7 +145,7 @@ class ShellRunner(Runner):
             command=command_line(ShellSettings.of(attempt.handler.settings)),
             events=len(attempt.deliveries),
             status=describe_status(process.returncode),
-            stopped="cancelled" if stopped is None else "timeout" if stopped else None,
+            stopped=None if ending is _Ending.EXITED else ending.value,
             duration_ms=round((trio.current_time() - started_at) * 1000),
             stdout_bytes=printed.total,
             stderr_bytes=errors.total,

@@ -76,7 +76,7 @@ class LeasedEvents(Generic[W]):
         """A fast member may have up to `grows_to` events in flight, and a slow one `events_max`."""
         self.events_max = events_max
         self._capacity_min, self._capacity_max = events_max, max(events_max, grows_to)
-        self._fetched_at = inf  # when the current events were fetched
+        self._fetched_at: float | None = None  # when the current events were fetched
         self.lease_s = lease_s
         self.in_flight = 0
         self.unsent: deque[QueuedVerdict[W]] = deque()
@@ -98,11 +98,11 @@ class LeasedEvents(Generic[W]):
 
     def fetch_size(self, now: float) -> int:
         """Return how many events to fetch. Unsent verdicts become due, to make room for them."""
-        if self._fetched_at < inf:
+        if self._fetched_at is not None:
             is_quick = now - self._fetched_at < QUICK_S
             fitting = self.events_max * 2 if is_quick else self.events_max // 2
             self.events_max = min(self._capacity_max, max(self._capacity_min, fitting))
-            self._fetched_at = inf
+            self._fetched_at = None
         self.expedite()
         return max(1, self.events_max - self.in_flight)
 
@@ -286,7 +286,7 @@ class LeasedJobs(LeasedEvents[W]):
         """Return how many jobs to fetch now."""
         ahead = QUICK_S / self._average_s * self.concurrency
         self.events_max = self.concurrency + int(min(ahead, JOBS_AHEAD_MAX))
-        self._fetched_at = inf
+        self._fetched_at = None
         return min(super().fetch_size(now), FETCH_EVENTS_MAX)
 
     def tokens(self) -> dict[int, int]:

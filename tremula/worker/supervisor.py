@@ -149,12 +149,12 @@ class _Supervisor:
             self._loading.cancel()
 
     async def _obey(self, signals: AsyncIterator[int]) -> None:
-        stopped_at = inf
+        stopped_at: float | None = None
         async for number in signals:
             now = trio.current_time()
             if number == signal.SIGHUP:
                 self._is_reload_requested = True
-            elif stopped_at == inf:
+            elif stopped_at is None:
                 log.info("waiting for the running jobs and hooks; a second signal returns them")
                 stopped_at = now
                 self._drain()

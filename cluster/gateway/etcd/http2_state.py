@@ -125,7 +125,7 @@ class StateMachine(H2Connection):  # type: ignore[misc]
     highest_inbound_stream_id: int
     initial_send_window = _INITIAL_WINDOW_BYTES  # of a stream
     _count_again_at = 0
-    _announced_table_bytes = -1  # the size of the HPACK table at the last ordinary response
+    _announced_table_bytes: int | None = None  # of the HPACK table, at the last ordinary response
     _is_greeted = False  # the client has sent its first SETTINGS
     _last_stream_id: int | None = None  # in the first GOAWAY; later ones must not raise it
 

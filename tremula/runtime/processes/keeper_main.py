@@ -80,6 +80,7 @@ class Keeper:
     def __init__(self, control: int, group: int, *, forwards_signals: bool = True) -> None:
         self._forwarded = FORWARDED if forwards_signals else ()
         self._control, self._group, self._input = control, group, b""
+        self._has_wrapper = True
         self._term_at = self._lease_term_at = self._kill_at = self._lease_kill_at = _NEVER
         self._forward_at = _NEVER
         self._received: set[int] = set()
@@ -177,7 +178,7 @@ class Keeper:
 
     def _receive(self, timeout_s: float) -> None:
         """Wait for a signal or a line from the wrapper."""
-        sources = [self._signals, self._control] if self._control >= 0 else [self._signals]
+        sources = [self._signals, self._control] if self._has_wrapper else [self._signals]
         for descriptor in _wait_readable(sources, timeout_s):
             data, now = b"", time.monotonic()
             with suppress(ConnectionError):
@@ -185,7 +186,8 @@ class Keeper:
             if descriptor == self._signals:
                 self._received.update(number for number in data if number in self._forwarded)
             elif not data:  # The wrapper was killed.
-                self._control, self._kill_at = -1, now
+                self._has_wrapper = False
+                self._kill_at = now
             else:
                 *lines, self._input = (self._input + data).split(b"\n")
                 for word, *numbers in map(bytes.split, lines):
@@ -220,6 +222,8 @@ class Keeper:
         self._received, self._forward_at = set(), _NEVER
 
     def _report(self, word: str, number: int) -> None:
+        if not self._has_wrapper:
+            return
         with suppress(OSError):  # The wrapper was killed.
             os.write(self._control, f"{word} {number}\n".encode())
 

@@ -81,7 +81,7 @@ class Work:
         self._waiting: dict[ClaimedAttempt, trio.CancelScope] = {}  # claimed, but not started yet
         self._by_key: dict[str | int, ClaimedAttempt] = {}
         self._running: Counter[int] = Counter()  # by `ClaimedAttempt.function_id`
-        self._stopped_at = inf
+        self._stopped_at: float | None = None
         self._changed = trio.Event()
         self._variables = copy_context()  # for attempts that the task of another one starts
         self._nursery: trio.Nursery | None = None
@@ -89,7 +89,7 @@ class Work:
     @property
     def is_claiming(self) -> bool:
         """Whether the worker is a member of its queue and is not shutting down."""
-        return self._jobs.is_connected and self._stopped_at == inf
+        return self._jobs.is_connected and self._stopped_at is None
 
     def define(self, policies: Mapping[str | None, Policy], deployment: Deployment | None) -> None:
         """Register the options of the worker's functions with the cluster, by job name."""
@@ -204,7 +204,7 @@ class Work:
         if attempt in self._stuck:
             del self._stuck[attempt]
             self._resize()
-        elif self._stopped_at == inf and not self._waiting:
+        elif self._stopped_at is None and not self._waiting:
             following = self._jobs.take_nowait()
             if following is not None and self._variables.run(self._admit, following):
                 return
@@ -244,6 +244,8 @@ class Work:
             attempt.cancelled_at = min(attempt.cancelled_at, now)
         if now >= attempt.cancelled_at + (self._grace_s if attempt.has_begun else 0):
             return CANCELLED
+        if self._stopped_at is None:
+            return None
         if now >= self._stopped_at + (self.drain_s if attempt.has_begun else 0):
             return STOPPED
         return None
