@@ -4,7 +4,7 @@ A program is a list of `[step, argument]`. Each value that it writes depends on 
 before, and it publishes those reads. Running the programs one at a time, in the order of their
 commits, must therefore give the same log.
 
-The workload (workloads/programs.py) publishes each program as the payload of an event, and a hook
+The workload `programs` publishes each program as the payload of an event, and a hook
 executes it with `run`. `check_serial_order` later calls the same `run` on a dictionary. The steps:
 
 - `read`, `write`, `delete` and `increment` act on one of `KEYS`.

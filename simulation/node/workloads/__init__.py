@@ -1,6 +1,7 @@
 """Workloads: what clients and handlers do in a run of whole nodes, and the invariants to check.
 
-Each module is one workload; `simulation/node/world.py` chooses some of them for a run.
+Each folder has the workloads of one subject, and `simulation/node/world.py` chooses some of them
+for a run. The modules beside the folders serve all subjects.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from cluster.core.machine.results import Each
 from cluster.core.node.node import Node
 from simulation.node.environment import Environment
 from simulation.node.workloads import Workload
-from simulation.node.workloads.publishers import IMPOSSIBLE_REVISION
+from simulation.node.workloads.events.publishers import IMPOSSIBLE_REVISION
 from simulation.node.workloads.submissions import WRITE
 from simulation.violation import Violation
 from tremula.errors import TremulaError

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.core.storage.comparison import Comparisons
-from simulation.node.workloads.damage import LIMITS
+from simulation.node.workloads.maintenance.damage import LIMITS
 from tests.simulation.mutants.mutant import Mutant, edit
 
 DAMAGE = {"workloads": ("damage",), "limits": LIMITS, "membership_rate": 0.0, "safety_s": 3.0}

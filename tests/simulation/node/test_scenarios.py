@@ -10,7 +10,7 @@ import trio
 from cluster.core.machine import transactions
 from cluster.core.storage.disk_space import DiskSpace
 from simulation.node.machine import RESERVE_BYTES
-from simulation.node.workloads.operator import Operator
+from simulation.node.workloads.maintenance.operator import Operator
 from simulation.node.world import World
 from simulation.violation import Violation
 from tests.simulation.scripted import Scripted, leader, until

@@ -11,7 +11,7 @@ import pytest
 from hooks.registry import Registry
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
-from simulation.node.workloads.workflows import RUNS, Workflows
+from simulation.node.workloads.jobs.workflows import RUNS, Workflows
 from simulation.node.world import WORKLOADS, World
 from simulation.testing.asyncio_clients import HandlerClients
 from simulation.testing.virtual_loop import VirtualLoop

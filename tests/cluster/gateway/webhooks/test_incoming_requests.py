@@ -23,7 +23,7 @@ from cluster.core.config.gateway import Incoming, Settings
 from cluster.gateway.protocol.headers import COMPLETE
 from cluster.gateway.webhooks.incoming import Receiver
 from hooks.webhooks.incoming_bodies import FORM, FORM_FIELDS_MAX, JSON, form_as_json
-from simulation.node.workloads.webhook_senders import draw_secret, headers_of, line_of
+from simulation.node.workloads.webhooks.webhook_senders import draw_secret, headers_of, line_of
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.harness.paths import ROOT
 from tremula.client import Client

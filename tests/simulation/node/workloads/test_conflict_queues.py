@@ -2,7 +2,7 @@
 
 import pytest
 
-from simulation.node.workloads.contended_jobs import ContendedJobs
+from simulation.node.workloads.jobs.contended_jobs import ContendedJobs
 from simulation.node.world import World
 
 SEEDS = [pytest.param(n, marks=pytest.mark.full if n else pytest.mark.slow) for n in range(8)]

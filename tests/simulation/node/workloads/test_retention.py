@@ -11,7 +11,7 @@ import pytest
 
 from cluster.core.node.node import Node
 from pubsub import wall_clock
-from simulation.node.workloads.retention import FREE, HELD, Follower, ModelRetentionRule
+from simulation.node.workloads.events.retention import FREE, HELD, Follower, ModelRetentionRule
 from simulation.violation import Violation
 from tremula.events.event import Event
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from simulation.node.workloads.operator import NUMBER, Operator
+from simulation.node.workloads.maintenance.operator import NUMBER, Operator
 from simulation.node.world import World
 from tests.simulation.mutants.webhook_mutants import QUIET
 

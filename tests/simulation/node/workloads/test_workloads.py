@@ -13,10 +13,10 @@ import cluster.core.machine.kv
 import cluster.core.machine.transactions
 from cluster.core.machine.registry import OPERATIONS
 from simulation.history import Outcome
-from simulation.node.workloads.publishers import Publishers
-from simulation.node.workloads.ring import Ring
-from simulation.node.workloads.transactions import Transactions
-from simulation.node.workloads.ttl import Ttl
+from simulation.node.workloads.events.publishers import Publishers
+from simulation.node.workloads.keys.ring import Ring
+from simulation.node.workloads.keys.transactions import Transactions
+from simulation.node.workloads.keys.ttl import Ttl
 from simulation.node.world import World
 from simulation.violation import Violation
 from tremula.values.rejection import Rejection

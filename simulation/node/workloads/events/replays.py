@@ -26,9 +26,10 @@ import trio
 from pubsub.consumer_groups import replays
 from simulation.history import Outcome
 from simulation.node.environment import Environment
-from simulation.node.workloads import Workload, consumers
+from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import LoopingClient
-from simulation.node.workloads.consumers import Consumers
+from simulation.node.workloads.events import consumers
+from simulation.node.workloads.events.consumers import Consumers
 from simulation.violation import Violation
 from tremula.client import Client
 from tremula.client.api.groups.delivery import Delivery

@@ -32,8 +32,7 @@ from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models import expect
-from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
-from simulation.node.workloads.veto_model import (
+from simulation.node.workloads.access.veto_model import (
     ASK_KEY,
     CHANGING,
     CODE_FLAWS,
@@ -60,6 +59,7 @@ from simulation.node.workloads.veto_model import (
     forbidding,
     table_of,
 )
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client

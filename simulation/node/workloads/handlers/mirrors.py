@@ -26,7 +26,7 @@ from pubsub import groups
 from simulation.node.environment import Environment
 from simulation.node.models import AppliedStep
 from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, RoundsClient
-from simulation.node.workloads.worker_hosts import WorkerHost
+from simulation.node.workloads.handlers.worker_hosts import WorkerHost
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client

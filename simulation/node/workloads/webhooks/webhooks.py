@@ -21,13 +21,19 @@ import trio
 from hooks.configuration.definition import HandlerType
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
-from simulation.node.workloads import webhook_checks as checks
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.committed import committed_entries
 from simulation.node.workloads.health import Health
-from simulation.node.workloads.webhook_model import TOPICS, Secret, Version, Webhook, WebhookState
-from simulation.node.workloads.webhook_owner import Owner
-from simulation.node.workloads.webhook_receiver import (
+from simulation.node.workloads.webhooks import webhook_checks as checks
+from simulation.node.workloads.webhooks.webhook_model import (
+    TOPICS,
+    Secret,
+    Version,
+    Webhook,
+    WebhookState,
+)
+from simulation.node.workloads.webhooks.webhook_owner import Owner
+from simulation.node.workloads.webhooks.webhook_receiver import (
     MachineSender,
     ReceivedRequest,
     ReceiverNetwork,

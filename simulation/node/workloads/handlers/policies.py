@@ -23,15 +23,15 @@ from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import SELECTOR, add_labels, is_selector_unmatched
-from simulation.node.workloads.health import Health, wait_until
-from simulation.node.workloads.policy_checks import (
+from simulation.node.workloads.handlers.policy_checks import (
     DONE,
     PARTITIONS,
     TOPIC,
     HandlerCheck,
     ObservedAttempt,
 )
-from simulation.node.workloads.policy_timing import ProbeCheck
+from simulation.node.workloads.handlers.policy_timing import ProbeCheck
+from simulation.node.workloads.health import Health, wait_until
 from tremula import effects
 from tremula.client import Client
 from tremula.events.event import Event

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any, Final
 
-from simulation.node.workloads.policy_checks import (
+from simulation.node.workloads.handlers.policy_checks import (
     FIRST_BACKOFF_S,
     PARTITIONS,
     ObservedAttempt,

@@ -24,7 +24,7 @@ from simulation.node.workloads.handler_checks import (
     check_once,
     have_completed_writes,
 )
-from simulation.node.workloads.worker_hosts import WorkerHost
+from simulation.node.workloads.handlers.worker_hosts import WorkerHost
 from simulation.violation import Violation
 from tremula import effects
 from tremula.events.event import Event

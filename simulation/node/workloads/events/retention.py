@@ -21,11 +21,12 @@ from cluster.core.machine import state
 from cluster.core.node.node import Node
 from pubsub.wall_clock import newest_wall_ms
 from simulation.node.environment import Environment
-from simulation.node.workloads import Workload, consumers
+from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import FollowingClient, LoopingClient
-from simulation.node.workloads.consumers import Consumers
+from simulation.node.workloads.events import consumers
+from simulation.node.workloads.events.consumers import Consumers
+from simulation.node.workloads.events.retention_cap import check_cap
 from simulation.node.workloads.handler_checks import floor_of, log_of
-from simulation.node.workloads.retention_cap import check_cap
 from simulation.violation import Violation
 from tremula.client import Client
 from tremula.client.api.events.subscription import Subscription

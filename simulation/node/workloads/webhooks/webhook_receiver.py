@@ -24,7 +24,7 @@ from hooks.outgoing.http_client import NotSent, Response, Sender
 from hooks.webhooks.sending import WebhookSender
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine, SimulatedPorts
-from simulation.node.workloads.webhook_model import Version, Webhook, challenge_response
+from simulation.node.workloads.webhooks.webhook_model import Version, Webhook, challenge_response
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.exceptions import Refused, TryAgain
 

@@ -23,14 +23,14 @@ from itertools import pairwise
 from typing import Any, Final
 
 from simulation.node.workloads.committed import CommittedEntry
-from simulation.node.workloads.webhook_model import (
+from simulation.node.workloads.webhooks.webhook_model import (
     Version,
     Webhook,
     is_body_of,
     own_headers,
     signature,
 )
-from simulation.node.workloads.webhook_receiver import ReceivedRequest, Receiver
+from simulation.node.workloads.webhooks.webhook_receiver import ReceivedRequest, Receiver
 from simulation.violation import Violation
 from tremula.events.event import DisabledData, Event, FailedData, ReplayData
 

@@ -17,9 +17,9 @@ import trio
 
 from simulation.node.environment import Environment
 from simulation.node.models.competing import CompetingModel
-from simulation.node.workloads import consumers
 from simulation.node.workloads.clients import LoopingClient
-from simulation.node.workloads.consumers import (
+from simulation.node.workloads.events import consumers
+from simulation.node.workloads.events.consumers import (
     LEASE_MS,
     TTL_MS,
     ConsumerProcess,

@@ -18,8 +18,8 @@ from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models import AppliedStep, expect
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
+from simulation.node.workloads.events.publishers import IMPOSSIBLE_REVISION
 from simulation.node.workloads.handler_checks import floor_of, work
-from simulation.node.workloads.publishers import IMPOSSIBLE_REVISION
 from tremula import effects
 from tremula.client import Client
 from tremula.effects import Effect

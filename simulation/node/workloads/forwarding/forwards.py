@@ -25,9 +25,14 @@ from hooks.configuration.definition import HandlerType
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from simulation.node.workloads.forwarding.remote_cluster import (
+    POISON,
+    Commit,
+    RemoteClient,
+    RemoteCluster,
+)
 from simulation.node.workloads.handler_checks import WRITES
 from simulation.node.workloads.health import wait_until
-from simulation.node.workloads.remote_cluster import POISON, Commit, RemoteClient, RemoteCluster
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 from tremula.client import Client

@@ -35,10 +35,10 @@ from cluster.gateway.protocol.headers import COMPLETE
 from cluster.gateway.webhooks.incoming import Receiver
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
-from simulation.node.workloads import webhook_senders
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.handler_checks import WRITES, work
 from simulation.node.workloads.health import Health
+from simulation.node.workloads.webhooks import webhook_senders
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 from tremula.client import Client

@@ -25,7 +25,7 @@ from simulation.node.models.locks import LockModel
 from simulation.node.workloads.clients import ClientsWorkload
 from simulation.node.workloads.faulty_clients import FaultyClient
 from simulation.node.workloads.health import Health
-from simulation.node.workloads.leases import has_leases
+from simulation.node.workloads.keys.leases import has_leases
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client

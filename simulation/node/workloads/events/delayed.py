@@ -4,7 +4,7 @@ Any client may publish a message again under its id, through any node, whether o
 attempt got a response. It becomes one event, and all responses name that event. A delayed event is
 either published once, never early, or cancelled.
 
-A delay counts real elapsed time, as a key's TTL does (`simulation.node.workloads.ttl`). An absolute
+A delay counts real elapsed time, as a key's TTL does (see the workload `ttl`). An absolute
 time refers to the cluster's wall clock.
 """
 

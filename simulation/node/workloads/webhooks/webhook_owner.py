@@ -23,10 +23,10 @@ import trio
 
 from simulation.history import Outcome
 from simulation.node.environment import Environment
-from simulation.node.workloads import webhook_checks as checks
 from simulation.node.workloads.clients import LoopingClient, RequestResult
 from simulation.node.workloads.health import Health, wait_until
-from simulation.node.workloads.webhook_model import (
+from simulation.node.workloads.webhooks import webhook_checks as checks
+from simulation.node.workloads.webhooks.webhook_model import (
     FILTER,
     GATEWAY,
     REDELIVERY_TOPICS,
@@ -36,7 +36,11 @@ from simulation.node.workloads.webhook_model import (
     Webhook,
     public_key,
 )
-from simulation.node.workloads.webhook_receiver import MachineSender, Receiver, ReceiverNetwork
+from simulation.node.workloads.webhooks.webhook_receiver import (
+    MachineSender,
+    Receiver,
+    ReceiverNetwork,
+)
 from simulation.violation import Violation
 from tremula.client import Client
 from tremula.errors import TremulaError

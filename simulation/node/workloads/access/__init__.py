@@ -1,0 +1,1 @@
+"""Workloads for tokens, certificates, quotas and veto rules."""

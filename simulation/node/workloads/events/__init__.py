@@ -1,0 +1,1 @@
+"""Workloads for the event log: publishers, subscribers, consumer groups and retention."""

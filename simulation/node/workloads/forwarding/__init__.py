@@ -1,0 +1,1 @@
+"""Workloads for forwarding to another cluster."""

@@ -1,0 +1,1 @@
+"""Workloads for hooks, on the nodes and in workers."""

@@ -1,0 +1,1 @@
+"""Workloads for jobs, schedules and workflows."""

@@ -1,0 +1,1 @@
+"""Workloads for keys, transactions, leases and locks."""

@@ -1,0 +1,1 @@
+"""Workloads for membership changes, repairs, defragmentation and erasure."""

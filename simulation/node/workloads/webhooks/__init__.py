@@ -1,0 +1,1 @@
+"""Workloads for outgoing and incoming webhooks."""
