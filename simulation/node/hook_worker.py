@@ -16,8 +16,8 @@ from typing import Any
 import trio
 
 from tremula.client import Client
-from tremula.client.api.jobs.work.hook_attachment import HookAttachment
-from tremula.client.api.jobs.work.hook_session import HookSession, Message
+from tremula.client.api.hook_worker.attachment import HookAttachment
+from tremula.client.api.hook_worker.session import HookSession, Message
 from tremula.client.connection.link import Link
 from tremula.errors import TremulaError
 from tremula.runtime.api.delivery import Delivery

@@ -399,7 +399,7 @@ class AsyncioClient(
         self, *hooks: HookSource, **how: Unpack[HookWorking]
     ) -> AsyncIterator[None]:
         """Run hooks during an `async with` block; see `tremula.client.Client.hook_worker`."""
-        from tremula.client.api.jobs.work.hook_worker import ProgramHookWorker
+        from tremula.client.api.hook_worker.worker import ProgramHookWorker
 
         portal, client = self._resolve()
         worker = ProgramHookWorker(client, hooks, how, "asyncio", asyncio.get_running_loop())

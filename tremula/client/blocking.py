@@ -386,7 +386,7 @@ class BlockingClient(
     def hook_worker(self, *hooks: HookSource, **how: Unpack[HookWorking]) -> Iterator[None]:
         """Run hooks during a `with` block; see `tremula.client.Client.hook_worker`."""
         portal, client = self._resolve()  # first, because it explains a failure under gevent
-        from tremula.client.api.jobs.work.hook_worker import ProgramHookWorker
+        from tremula.client.api.hook_worker.worker import ProgramHookWorker
 
         worker = ProgramHookWorker(client, hooks, how, None)
         try:

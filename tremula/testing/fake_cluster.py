@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Self
 
 import trio
 
-from tremula.client.api.jobs.work.hook_worker import ProgramHookWorker
+from tremula.client.api.hook_worker.worker import ProgramHookWorker
 from tremula.client.api.results import Event
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.effects import Effect

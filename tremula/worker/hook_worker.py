@@ -15,7 +15,7 @@ from collections.abc import Iterable
 import trio
 
 from tremula.client import open_trio_client
-from tremula.client.api.jobs.work.hook_attachment import TOO_OLD, HookAttachment
+from tremula.client.api.hook_worker.attachment import TOO_OLD, HookAttachment
 from tremula.client.connection.environment import ConnectionSettings
 from tremula.groups.worker_session import HookRefusal
 from tremula.runtime.loading.program import WorkerError

@@ -18,9 +18,9 @@ from hooks.replicated import key_passes
 from hooks.replicated.key_feeds import Feed
 from tests.simulation.mutants.mutant import Mutant, edit
 from tests.simulation.mutants.webhook_mutants import QUIET
-from tremula.client.api.jobs.work.hook_attachment import HookAttachment
-from tremula.client.api.jobs.work.hook_calls import HookCalls
-from tremula.client.api.jobs.work.hook_session import HookSession
+from tremula.client.api.hook_worker.attachment import HookAttachment
+from tremula.client.api.hook_worker.calls import HookCalls
+from tremula.client.api.hook_worker.session import HookSession
 from tremula.jobs.backoff import Backoff
 
 POLICIES = {**QUIET, "workloads": ("policies",)}

@@ -24,7 +24,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from tremula.client.api import effects
-from tremula.client.api.admin.hooks import Handled, Hooks
+from tremula.client.api.admin.hooks import Handled, Hooks, RunningHooks
 from tremula.client.api.admin.schedules import Schedules
 from tremula.client.api.admin.tokens import Tokens
 from tremula.client.api.admin.vetoes import Vetoes
@@ -82,7 +82,9 @@ if TYPE_CHECKING:  # most programs never need them
 T = TypeVar("T")
 
 
-class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queueing, Locking):
+class Client(
+    AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queueing, RunningHooks, Locking
+):
     """A cluster client for trio. Every method may raise a `TremulaError`."""
 
     def __init__(self, driver: Driver, random: Random, nursery: trio.Nursery | None = None) -> None:

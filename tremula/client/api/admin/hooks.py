@@ -11,12 +11,13 @@ node's name. `cluster hook explain` queries every node.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Unpack
 
 from tremula.client.api.events.subscription import Start
+from tremula.client.api.jobs.options import HookSource, HookWorking
 from tremula.client.api.requesting import Requesting, TimeoutOptions, join_pages, wait_for
 from tremula.errors import TremulaError
 
@@ -38,6 +39,26 @@ class Handled(NamedTuple):
     def is_done(self) -> bool:
         """Whether the handler processed the event successfully."""
         return self.state == "done"
+
+
+class RunningHooks(Requesting):
+    """The client's method that runs hooks in its own program."""
+
+    @asynccontextmanager
+    async def hook_worker(
+        self, *hooks: HookSource, **how: Unpack[HookWorking]
+    ) -> AsyncIterator[None]:
+        """Run hooks in this process until the end of its `async with` block.
+
+        `hooks` are functions with `@hook`, groups or modules. The block begins once they get
+        events, and raises Malformed if one is refused. With `background_after`, it also begins
+        without the cluster. Sync functions run in threads, and async ones on the loop of an async
+        client (docs/guides/hook-workers.md).
+        """
+        from tremula.client.api.hook_worker.worker import ProgramHookWorker
+
+        async with ProgramHookWorker(self, hooks, how, "trio"):
+            yield
 
 
 class Hooks:

@@ -10,7 +10,6 @@ runs functions for them.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
-from contextlib import asynccontextmanager
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -26,7 +25,7 @@ from typing import (
 )
 
 from tremula.client.api import effects
-from tremula.client.api.jobs.options import Functions, HookSource, HookWorking, Working
+from tremula.client.api.jobs.options import Functions, Working
 from tremula.client.api.requesting import (
     Requesting,
     TimeoutOptions,
@@ -473,22 +472,6 @@ class Queueing(Requesting):
         stop, token = trio.Event(), trio.lowlevel.current_trio_token()
         with job_worker.on_stop_signal(lambda: token.run_sync_soon(stop.set)):
             await job_worker.work(self, queue, functions, stop, how)
-
-    @asynccontextmanager
-    async def hook_worker(
-        self, *hooks: HookSource, **how: Unpack[HookWorking]
-    ) -> AsyncIterator[None]:
-        """Run hooks in this process until the end of its `async with` block.
-
-        `hooks` are functions with `@hook`, groups or modules. The block begins once they get
-        events, and raises Malformed if one is refused. With `background_after`, it also begins
-        without the cluster. Sync functions run in threads, and async ones on the loop of an async
-        client (docs/guides/hook-workers.md).
-        """
-        from tremula.client.api.jobs.work.hook_worker import ProgramHookWorker
-
-        async with ProgramHookWorker(self, hooks, how, "trio"):
-            yield
 
 
 def _transactions(jobs: list[list[object]]) -> Iterator[list[list[object]]]:

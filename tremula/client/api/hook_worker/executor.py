@@ -26,7 +26,7 @@ from typing import Any, Final, Protocol
 import msgpack
 import trio
 
-from tremula.client.api.jobs.work.hook_loops import HookLoops
+from tremula.client.api.hook_worker.loops import HookLoops
 from tremula.client.api.jobs.work.job_thread import JobThread
 from tremula.events.ancestry import ClusterId
 from tremula.runtime.api.context import Clients, HookContext

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from tremula.client.api.jobs.work.hook_calls import HookCall, HookCalls
+from tremula.client.api.hook_worker.calls import HookCall, HookCalls
 from tremula.client.connection.connector import Affinity
 from tremula.client.connection.dispatcher import Dispatcher
 from tremula.client.connection.link import Link

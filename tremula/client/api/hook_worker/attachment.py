@@ -16,8 +16,8 @@ from typing import Any, ClassVar, Final
 
 import trio
 
-from tremula.client.api.jobs.work.hook_calls import CallExecutor, HookCalls
-from tremula.client.api.jobs.work.hook_session import HookSession, WorkerIdentity
+from tremula.client.api.hook_worker.calls import CallExecutor, HookCalls
+from tremula.client.api.hook_worker.session import HookSession, WorkerIdentity
 from tremula.client.connection.dispatcher import Dispatcher
 from tremula.errors import (
     ConnectionLost,

@@ -19,12 +19,12 @@ from typing import ClassVar, Final
 
 import trio
 
+from tremula.client.api.hook_worker.attachment import HookAttachment
+from tremula.client.api.hook_worker.executor import HookExecutor
+from tremula.client.api.hook_worker.loops import HookLoops
+from tremula.client.api.hook_worker.session import HookSession
 from tremula.client.api.jobs.options import HookSource, HookWorking
 from tremula.client.api.jobs.work.callbacks import set_startup_variables, started_up
-from tremula.client.api.jobs.work.hook_attachment import HookAttachment
-from tremula.client.api.jobs.work.hook_executor import HookExecutor
-from tremula.client.api.jobs.work.hook_loops import HookLoops
-from tremula.client.api.jobs.work.hook_session import HookSession
 from tremula.client.api.jobs.work.threads import FINAL_WAIT_S, AsyncioAccess
 from tremula.client.api.jobs.work.worker import GRACE
 from tremula.client.api.requesting import Requesting, in_ms
