@@ -38,6 +38,7 @@ class Registers:
         # A command is a kind byte and the body `[entry version, steady_ms, elapsed_ms, ...]`
         # (cluster/core/machine/operations.py). An empty no-op has no body.
         body: list[Any] = msgpack.unpackb(command[1:]) if len(command) > 1 else [1, 0, 0]
+        entry_version, steady_ms, elapsed_ms, *_ = body
         if command[0] == 0:  # a regular entry, whose item 3 lists the operations
             for position, payload in enumerate(body[3]):
                 key, value = msgpack.unpackb(payload)[3]  # the operation's arguments
@@ -46,11 +47,11 @@ class Registers:
         elif command[0] == 2:  # a membership change, whose item 6 lists the new members
             self.members = Membership.decode(body[6])
             results.append(index)
-        if len(command) > 1 and (body[1] < self.steady_ms or body[2] < self.elapsed_ms):
+        if len(command) > 1 and (steady_ms < self.steady_ms or elapsed_ms < self.elapsed_ms):
             raise AssertionError(f"a clock went back at entry {index}")
-        self.steady_ms = max(self.steady_ms, body[1])
-        self.elapsed_ms = max(self.elapsed_ms, body[2])
-        self.entry_version = max(self.entry_version, body[0])
+        self.steady_ms = max(self.steady_ms, steady_ms)
+        self.elapsed_ms = max(self.elapsed_ms, elapsed_ms)
+        self.entry_version = max(self.entry_version, entry_version)
         self.index, self.term = index, term
         return results
 

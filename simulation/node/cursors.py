@@ -175,8 +175,8 @@ def step_of(entries: Sequence[LogEntry]) -> GroupChanges:
         elif name == "group.define" and handler_of(args[0]):
             defined.append(args[0])
         elif name == "group.checkpoint":
-            # The arguments are `[group, member, [[partition, token, floor, ...], ...]]`.
-            claims += [Claim(args[0], args[1], *item[:3]) for item in args[2]]
+            group, member, partitions, *_ = args
+            claims += [Claim(group, member, *item[:3]) for item in partitions]
         elif name == "group.settle":
             settlements += [(args[0], Settlement(*item[:2])) for item in args[2]]
         elif name == "group.skip":

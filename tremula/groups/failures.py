@@ -65,14 +65,15 @@ def parse(value: Any, wall_ms: int) -> tuple[Failure, ...] | None:
     if not isinstance(value, list | tuple) or len(value) > FAILURES_MAX:
         return None
     for each in value:
+        if not isinstance(each, list | tuple) or len(each) != len(Failure._fields):
+            return None
+        number, took_ms, age_ms, error, log = each
         if not (
-            isinstance(each, list | tuple)
-            and len(each) == len(Failure._fields)
-            and is_count(each[0])
-            and (each[1] is None or is_count(each[1]))
-            and is_count(each[2])
-            and isinstance(each[3], str)
-            and isinstance(each[4], str)
+            is_count(number)
+            and (took_ms is None or is_count(took_ms))
+            and is_count(age_ms)
+            and isinstance(error, str)
+            and isinstance(log, str)
         ):
             return None
     found = tuple(

@@ -163,7 +163,8 @@ class LeasedEvents(Generic[W]):
         elif not unsent:
             self._unsent_at = now
         unsent.append(queued)
-        if queued[2] is not None:
+        _, _, waiter = queued
+        if waiter is not None:
             self._awaited += 1
             return True
         return len(unsent) in (1, SETTLE_EVENTS)
@@ -222,7 +223,8 @@ class LeasedEvents(Generic[W]):
     def take_newest(self) -> QueuedVerdict[W]:
         """Take the verdict that `settle` has just queued."""
         queued = self.unsent.pop()
-        self._awaited -= queued[2] is not None
+        _, _, waiter = queued
+        self._awaited -= waiter is not None
         return queued
 
     def take_batch(self) -> list[QueuedVerdict[W]]:
@@ -240,16 +242,16 @@ def first_batch(unsent: Iterable[QueuedVerdict[W]]) -> list[QueuedVerdict[W]]:
     batch: dict[int, QueuedVerdict[W]] = {}
     size = steps = 0
     for queued in islice(unsent, SETTLE_ITEMS_MAX):
-        item, verdict, _ = queued
+        (revision, _token, kind, argument), verdict, _ = queued
         if verdict is not None:
             size += verdict.size_bytes + len(verdict.error or "")
             steps += verdict.steps
-        if item[3] is not None or item[2] != "ack":
-            steps += verdict_steps(item[2], item[3])
+        if argument is not None or kind != "ack":
+            steps += verdict_steps(kind, argument)
         is_too_much = size > SETTLE_BYTES_MAX or steps > CHECKPOINT_STEPS_MAX
-        if item[0] in batch or (is_too_much and batch):
+        if revision in batch or (is_too_much and batch):
             break
-        batch[item[0]] = queued
+        batch[revision] = queued
     return list(batch.values())
 
 

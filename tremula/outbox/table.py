@@ -92,7 +92,10 @@ class Table:
             f" WHERE error IS NOT NULL ORDER BY id LIMIT {limit:d}"
         )
         # SQLite may hold blobs and invalid UTF-8.
-        return [RefusedRow(row[0], row[1], row[2], shorten(str(row[3]), 1000)) for row in rows]
+        return [
+            RefusedRow(row_id, created_ms, error, shorten(str(effect), 1000))
+            for row_id, created_ms, error, effect in rows
+        ]
 
     def retry(self, ids: Iterable[int] | None = None) -> int:
         """Return these refused rows, or all, to the backlog. Return their number."""

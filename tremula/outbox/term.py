@@ -139,11 +139,12 @@ class RelayTerm:
             yield from (parts := [*_split(rows)])
 
     def _decode(self, rows: Sequence[Row]) -> Batch:
-        if (size := rows[0][2]) > OUTBOX_ROW_BYTES_MAX:  # such a row is alone
+        row_id, nonce, size, _ = rows[0]
+        if size > OUTBOX_ROW_BYTES_MAX:  # such a row is alone
             too_large = errors.LimitExceeded("outbox_row_bytes", size, OUTBOX_ROW_BYTES_MAX)
-            self._refused[_reason(too_large)].append(rows[0][:2])
+            self._refused[_reason(too_large)].append((row_id, nonce))
             return []
-        if None in [row[3] for row in rows]:
+        if None in [effect for _, _, _, effect in rows]:
             rows = self._table.read(rows)
         batch = []
         for row_id, nonce, _, effect in rows:
@@ -159,8 +160,9 @@ class RelayTerm:
             return batch
         kept = []
         for row in batch:
-            if reason := self._postponed.hold(row[0], row[2]):
-                self._refused[reason].append(row[:2])
+            row_id, nonce, operation = row
+            if reason := self._postponed.hold(row_id, operation):
+                self._refused[reason].append((row_id, nonce))
                 self._resume_at += POSTPONE_ROW_S
             else:
                 kept.append(row)
@@ -170,7 +172,7 @@ class RelayTerm:
         """Start the transaction with a batch's effects and its receipt, without waiting."""
         listed = [row[:2] for row in (*self.locked, *batch)]
         receipt = ["put", self._receipts[0], msgpack.packb(listed)]
-        items = [*[row[2] for row in batch], receipt]
+        items = [*[operation for _, _, operation in batch], receipt]
         return self._client._begin(Client.request, "txn", [[self._held.fence], items, []])
 
     def _isolate(self, batch: Batch, error: errors.DefiniteError) -> list[Batch]:
@@ -207,11 +209,11 @@ class RelayTerm:
 
 def _split(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
     start = size = 0
-    for end, row in enumerate(rows):
-        size += row[2]
+    for end, (_, _, row_size, _) in enumerate(rows):
+        size += row_size
         if end > start and (size > OUTBOX_BATCH_BYTES_MAX or end - start == OUTBOX_BATCH_ROWS_MAX):
             yield rows[start:end]
-            start, size = end, row[2]
+            start, size = end, row_size
     if rows:
         yield rows[start:]
 

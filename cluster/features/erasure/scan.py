@@ -291,7 +291,8 @@ class Slice:
             event = Event(*fields[: len(Event._fields)])
             if not self._tracer.reaches(event):
                 return None
-            fields = (*fields[:3], erased_data(event.topic, event.data), *fields[4:])
+            erased = event._replace(data=erased_data(event.topic, event.data))
+            fields = (*erased, *fields[len(erased) :])
             return bytes(msgpack.packb([(fields, *flags), *rest]))
         except (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError):
             return None  # any client can submit a job with this content type
@@ -451,13 +452,13 @@ class Slice:
         """Check whether a result contains an erased version of the key."""
         if not isinstance(result, list):
             return False
-        # A key's row is [key, value, create_revision, mod_revision, ...]. etcd's has a binary key.
-        if len(result) >= 6 and isinstance(result[1], bytes) and type(result[3]) is int:
-            if isinstance(result[0], bytes):
-                subject = self._erasure.subject
-                is_key = subject is None or result[0] == subject.encode()
-                return is_key and result[3] <= self._erasure.last_revision
-            return self._tracer.is_target(result[3], WRITTEN, result[0])
+        match result:
+            case [key, bytes(), _created, revision, _, _, *_] if type(revision) is int:
+                if isinstance(key, bytes):  # a row of etcd's API
+                    subject = self._erasure.subject
+                    is_key = subject is None or key == subject.encode()
+                    return is_key and revision <= self._erasure.last_revision
+                return self._tracer.is_target(revision, WRITTEN, key)
         return any(map(self._has_row, result))
 
     def _log(self) -> bool:

@@ -111,7 +111,10 @@ def purge_of(connection: apsw.Connection, uid: str) -> Purge:
     """Return the last report for a data directory."""
     query = "SELECT erasure_id, leftovers, problem FROM erasure_purges WHERE uid = ?"
     row = connection.execute(query, (uid,)).get
-    return Purge(0, [], None) if row is None else Purge(row[0], msgpack.unpackb(row[1]), row[2])
+    if row is None:
+        return Purge(erasure_id=0, leftovers=[], problem=None)
+    erasure_id, leftovers, problem = row
+    return Purge(erasure_id, msgpack.unpackb(leftovers), problem)
 
 
 def member_uids(connection: apsw.Connection) -> list[str]:

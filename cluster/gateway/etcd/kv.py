@@ -120,10 +120,11 @@ async def txn(call: EtcdCall, request: pb.Message) -> pb.Message:
     try:
         revision, term, succeeded, results = await _write(call, request, "etcd.txn", arguments)
     except Rejected as error:
-        only_reads = all(item[0] == "range" for item in arguments[1] + arguments[2])
+        compares, success, failure = arguments
+        only_reads = all(kind == "range" for kind, *_ in success + failure)
         if error.code != "limit_exceeded" or not only_reads:
             raise
-        return await _long_reads(call, request, arguments[0])
+        return await _long_reads(call, request, compares)
     outcome = _outcome(arguments, succeeded, results)
     return pb.TxnResponse(header=call.header_fields(revision, term), **outcome)
 

@@ -101,7 +101,8 @@ class Agenda:
         return self._timers[0][0] if self._timers else None
 
     def _is_live(self, timer: tuple[int, int, Lane]) -> bool:
-        return self._due_ms.get(timer[2]) == timer[0]
+        due_ms, _, lane = timer
+        return self._due_ms.get(lane) == due_ms
 
 
 def pop_first(queue: dict[T, None], count: int) -> list[T]:

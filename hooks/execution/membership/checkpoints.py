@@ -172,8 +172,9 @@ class Checkpoints:
         found: list[tuple[int, str]] = []
         unit: Any
         for unit in checkpoint.effects:
-            # A unit is `[partition, revision, effects]`, then any other revisions of its batch.
-            for revision in (unit[1], *(unit[3] if len(unit) > 3 else ())):
+            _partition, own_revision, _effects, *batch = unit
+            other_revisions = batch[0] if batch else ()
+            for revision in (own_revision, *other_revisions):
                 for dead_letter in groups.dead_letters(
                     self._port.connection, group, revision - 1, 1
                 ):

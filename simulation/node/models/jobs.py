@@ -161,18 +161,19 @@ class JobsModel:
         queue.worker_limits.pop(step.args[1], None)
 
     def _fetch(self, queue: ModelQueue, step: AppliedStep) -> None:
+        _group, member, jobs_max, bytes_max, *_ = step.args
         attempts = dict(step.result[2])
         if unknown := attempts.keys() - queue.jobs.keys():
             raise Violation(f"queue {queue.name} delivered jobs that are not in it: {unknown}")
         jobs = [queue.jobs[job_id] for job_id, _ in step.result[2]]
-        queue.fetch(step.args[1], jobs, step.args[2], step.args[3], step.elapsed_ms)
+        queue.fetch(member, jobs, jobs_max, bytes_max, step.elapsed_ms)
         expect("the attempts of a fetch", attempts, {job.id: job.attempt for job in jobs})
         self.leases.grant(step, queue.options["lease_ms"])
         self._changed |= {job.id: job for job in jobs}
 
     def _settle(self, queue: ModelQueue, step: AppliedStep) -> None:
-        group, member, settlements, _ = step.args
-        effects = dict(step.args[3])
+        group, member, settlements, listed_effects = step.args
+        effects = dict(listed_effects)
         units = {unit[0].causation_id: unit for unit in step.units()}
         refused: list[tuple[int, str | None]] = []
         for job_id, token, verdict, argument in settlements:
@@ -306,11 +307,12 @@ class JobsModel:
 
     def _change(self, queue: ModelQueue, step: AppliedStep) -> None:
         jobs = [job for job in self._find_jobs(queue, step) if job.state in WAITING]
+        _queue, _selection, changes, *_ = step.args
         for job in jobs:
             self._changed[job.id] = job
-            job.priority = step.args[2].get("priority", job.priority)
-            if "delay_ms" in step.args[2]:
-                self._reschedule(job, step.args[2]["delay_ms"], step)
+            job.priority = changes.get("priority", job.priority)
+            if "delay_ms" in changes:
+                self._reschedule(job, changes["delay_ms"], step)
         _expect_count(step, len(jobs))
 
     def _move(self, queue: ModelQueue, step: AppliedStep) -> None:

@@ -173,7 +173,9 @@ class Forwards(ClientsWorkload):
             due = _expected_forwards(handler, events, first, last)
             if len(commit.effects) != len(due) or last <= first:
                 what = "too few" if len(commit.effects) < len(due) else "twice or needlessly"
-                raise Violation(f"{handler} forwarded {what} from {first} to {last}: {commit[3]}")
+                raise Violation(
+                    f"{handler} forwarded {what} from {first} to {last}: {commit.effects}"
+                )
             matches = self._is_change if handler == KEYS else _is_publication
             for effect, (event, is_replayed) in zip(commit.effects, due, strict=True):
                 if not matches(effect, event, is_replayed, commit, cluster_id):
