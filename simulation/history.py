@@ -108,7 +108,9 @@ class History:
         life = 0
         if before is not None:
             life = before.life + (before.outcome in (Outcome.OPEN, Outcome.INFO))
-        operation = Operation(client, life, kind, key, value, expected, len(self.events), time_s)
+        operation = Operation(
+            client, life, kind, key, value, expected, invoked=len(self.events), invoked_s=time_s
+        )
         self._newest[client] = operation
         self.operations.append(operation)
         self.events.append((operation, True))

@@ -131,7 +131,16 @@ class History:
         """Record that the first attempt for one event has succeeded. Hot path."""
         output = output and keep_tail(output, self._limits.error_bytes_max)
         done = PastAttempt(
-            (revision,), 1, started_ms, duration_ms, DONE, None, output, function, key, is_call
+            revisions=(revision,),
+            attempt=1,
+            started_ms=started_ms,
+            duration_ms=duration_ms,
+            outcome=DONE,
+            error=None,
+            output=output,
+            function=function,
+            key=key,
+            is_call=is_call,
         )
         self._past_of(handler).append(done)
         self._activity[handler].count(started_ms, duration_ms)

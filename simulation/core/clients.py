@@ -78,8 +78,10 @@ class CoreClient:
             self._next(operation)
 
         assert process.core is not None, "requests go only to live nodes"
-        # The zeros are the client id and the request number: nothing is deduplicated.
-        process.core.proposals.add(operations.pack(0, 0, "set", [key, value], "sim", None), wrote)
+        packed = operations.pack(
+            client_id=0, request_seq=0, name="set", args=[key, value], actor="sim"
+        )
+        process.core.proposals.add(packed, wrote)  # without a session, so nothing is deduplicated
 
     def _read(self, operation: int, process: Process, key: str) -> None:
         world = self._world

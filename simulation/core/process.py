@@ -145,7 +145,15 @@ class Process:
         core = self.core
         assert core is not None, "only live nodes connect"
         members = core.members.encode()
-        return Hello(self.name, self.uid, "", "simulated", [], members, core.members_index)
+        return Hello(
+            name=self.name,
+            uid=self.uid,
+            address="",
+            cluster_id="simulated",
+            founders=[],
+            members=members,
+            members_index=core.members_index,
+        )
 
     # --- ports ---
 

@@ -185,16 +185,16 @@ def to_publication(event: CloudEvent) -> Publication:
             if name not in _MAPPED_ATTRIBUTES:
                 headers[f"ce-{name}"] = _text(value)
     return Publication(
-        topic,
-        _optional(found.get("partitionkey", found.get("subject"))),
-        event.data or b"",
-        _optional(found.get("datacontenttype")),
-        headers or None,
-        _optional(found.get("schemaversion")),
-        _message_id(event),
-        _optional(found.get("correlationid")),
-        _optional(found.get("causationid")),
-        _optional(found.get("traceparent")),
+        topic=topic,
+        key=_optional(found.get("partitionkey", found.get("subject"))),
+        payload=event.data or b"",
+        content_type=_optional(found.get("datacontenttype")),
+        headers=headers or None,
+        schema_version=_optional(found.get("schemaversion")),
+        message_id=_message_id(event),
+        correlation_id=_optional(found.get("correlationid")),
+        causation_id=_optional(found.get("causationid")),
+        traceparent=_optional(found.get("traceparent")),
     )
 
 

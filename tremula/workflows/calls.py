@@ -68,6 +68,15 @@ class JournaledCall(ABC):
         """Return or raise the outcome of an interrupted call that is no longer being cancelled."""
         raise StepFailed(self.name, entry.error or "")
 
+    async def record_instant_step(self, result: str | None) -> None:
+        """Record the call as a successful step that ran no code."""
+        effects: list[object] = []
+        took_ms = 0
+        error = retry_ms = None
+        await self.record(
+            "workflow.step", effects, self.name, self.is_cleanup, took_ms, result, error, retry_ms
+        )
+
     async def record(self, request: str, *args: Any, last: tuple[Any, ...] = ()) -> ReplayEntry:
         """Write the call's entry with a request, and add it to the local journal. Hot path.
 

@@ -36,7 +36,7 @@ class PatchCall(JournaledCall):
 
     async def start(self) -> None:
         result = json.dumps(not await self._has_passed())
-        await self.record("workflow.step", [], self.name, self.is_cleanup, 0, result, None, None)
+        await self.record_instant_step(result)
         await self.journal.reload(self.name)  # another branch may have recorded it first
 
     async def _has_passed(self) -> bool:

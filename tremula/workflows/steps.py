@@ -311,7 +311,7 @@ class ClockCall(JournaledCall):
         super().__init__(journal, name, "step")
 
     async def start(self) -> None:
-        await self.record("workflow.step", [], self.name, self.is_cleanup, 0, None, None, None)
+        await self.record_instant_step(result=None)
         await self.journal.reload(self.name)
 
     async def result(self, entry: ReplayEntry) -> datetime:

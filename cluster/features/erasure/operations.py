@@ -47,7 +47,18 @@ def start(
     ):
         detail = f"{ERASURES_RUNNING_MAX} erasures are unfinished: wait for them, then retry"
         return Rejection("limit_exceeded", detail)
-    erasure = Erasure(0, KEY, key, key, 1, 0, False, apply.actor, apply.wall_ms, apply.log_index)
+    erasure = Erasure(
+        id=0,
+        kind=KEY,
+        target=key,
+        subject=key,
+        first_revision=1,
+        last_revision=0,
+        keeps_current=False,
+        actor=apply.actor,
+        wall_ms=apply.wall_ms,
+        log_index=apply.log_index,
+    )
     if key is not None:
         problem = _target_key(apply, erasure, key)
     elif revision is not None:

@@ -56,7 +56,13 @@ class Cause(NamedTuple):
 
         newest = deliveries[-1].event
         if deliveries[-1].is_job:  # a chain of jobs may be endless
-            return cls(str(cluster_id), None, None, None, sources.of_job(queue or "", newest.topic))
+            return cls(
+                str(cluster_id),
+                correlation_id=None,
+                causation_id=None,
+                hops=None,
+                source=sources.of_job(queue or "", newest.topic),
+            )
         correlation_id = newest.revision if newest.correlation_id is None else newest.correlation_id
         hops = 1 + max(each.event.hops for each in deliveries)
         return cls(str(cluster_id), correlation_id, newest.revision, hops, sources.of_hook(handler))

@@ -94,7 +94,13 @@ class Policies(ClientsWorkload):
             revision = machine.node.machine.revision
             number = sum(map(len, self._calls.values()))
             call = ObservedAttempt(
-                number, context, machine.labels, revision, running, decided_s, now_s
+                number,
+                context,
+                labels=machine.labels,
+                applied=revision,
+                running=running,
+                decided_s=decided_s,
+                began_s=now_s,
             )
             calls.append(call)
             try:

@@ -95,7 +95,10 @@ class Etcd(ClientsWorkload):
                 for name, *_ in node.machine.members:
                     if not declaration_of(node.machine.connection, name):
                         args = [name, "http://etcd", max_age_ms]
-                        node.submit(pack(0, 0, "etcd.declare", args, None), lambda result: None)
+                        packed = pack(
+                            client_id=0, request_seq=0, name="etcd.declare", args=args, actor=None
+                        )
+                        node.submit(packed, lambda result: None)
             await trio.sleep(STEP_S)
 
     def check(self, events: Sequence[Event]) -> None:

@@ -264,10 +264,18 @@ class _Connection(Sender):
             raise NotSent("the node is dead")
         receiver = sender.network.receivers[url.split("/")[2]]
         request = self._request = ReceivedRequest(
-            url, headers, body, self._context, sender.machine.name, sender.revision_range,
-            self._wall_ms,
-            next(sender.network.steps), trio.current_time(), sender.ticks, in_file=receiver.in_file,
-        )  # fmt: skip
+            url,
+            headers,
+            body,
+            context=self._context,
+            node=sender.machine.name,
+            revision_range=sender.revision_range,
+            wall_ms=self._wall_ms,
+            began=next(sender.network.steps),
+            sent_s=trio.current_time(),
+            sent_tick=sender.ticks,
+            in_file=receiver.in_file,
+        )
         receiver.requests.append(request)
         try:
             request.response = await receiver.respond(request)

@@ -118,7 +118,9 @@ class Backfill:
         for key, record_key in claims:
             owner = layout.owner(record_key)
             if key not in entries:
-                entries[key] = Entry(key, owner, 0, 0, 0, None)
+                entries[key] = Entry(
+                    key, owner, create_revision=0, mod_revision=0, version=0, expires_ms=None
+                )
                 txn.writes.append(put(key, owner))
             elif entries[key].value != owner:
                 violations.append(layout.violation(self._index, record_key, entries[key]))

@@ -84,7 +84,11 @@ class Collection:
         data, revision = await self._write(record_id, change, None)
         if data is None:
             return None
-        return self._layout.record(Entry(self.records.pack(record_id), data, 0, revision, 0, None))
+        key = self.records.pack(record_id)
+        entry = Entry(
+            key, data, create_revision=0, mod_revision=revision, version=0, expires_ms=None
+        )
+        return self._layout.record(entry)
 
     async def lookup(self, index: str, value: Key) -> list[Record]:
         """Return the records that have exactly this value in an index, ordered by id."""
