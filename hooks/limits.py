@@ -143,7 +143,7 @@ class HookLimits:
     command_arguments_max: int = limit(100, "Arguments of a command.")
     environment_names_max: int = limit(100, "Names in `env` or `allow_env`.")
     handler_timeout_ms_max: int = limit(30_000, "Largest `timeout` outside of jobs.")
-    retry_count_max: int = limit(10, "Largest `retry_count`.")
+    retry_count_max: int = limit(10, "Most retries: the largest `max_attempts` minus one.")
     concurrency_max: int = limit(256, "Largest `concurrency`.")
     output_bytes_max: int = limit(1 * MIB, "Most output kept; the rest is discarded.")
     shaping_ms_max: int = limit(86_400_000, "Longest debounce, throttle, batch or breaker wait.")

@@ -1,7 +1,7 @@
 """Effects: writes as values, to be committed together.
 
-    return [put("seen/" + event.key, b"1"), publish("orders.seen", b"...")]  # a handler
-    delivery.ack([put("seen/" + event.key, b"1")])                           # a consumer
+    return publish("orders.seen", b"...")           # a hook, which writes keys through its store
+    delivery.ack([put("seen/" + event.key, b"1")])  # a consumer
     client.txn([compare("lock", "exists", "=", False)], [put("lock", b"me")])
 
 The effects of a handler or consumer are committed with the event's completion: in order, atomically
@@ -199,8 +199,7 @@ def publish_later(
 ) -> Effect:
     """Publish to a user topic when a `delay` like "10m" has passed since the effect was applied.
 
-    With a `name`, a hook sets a timer: the event goes only to the hook's own handler, and replaces
-    that handler's timer with the same key and name. A negative delay counts as zero.
+    A negative delay counts as zero. To set a timer, use `send`, which passes its `name` here.
     """
     arguments = _event(topic, payload, key, content_type, headers)
     wait_ms = _number("delay_ms", delay_in_ms("delay", delay, delay_ms), 0)

@@ -193,7 +193,7 @@ class HandlerDefinition:
     retry_count: int = setting(
         integer(0, lambda limits: limits.retry_count_max),
         HOOK_RETRIES.max_attempts - 1,
-        "The number of attempts. `retry_count` does not count the first, so it is one less.",
+        "The number of attempts, including the first.",
         spelling=spellings.MAX_ATTEMPTS,
     )
     retry_for_ms: int | None = setting(

@@ -57,7 +57,7 @@ HEADERS: Final[dict[str, dict[str, Any]]] = {
         "minLength": 1,
         "maxLength": IDEMPOTENCY_KEY_BYTES_MAX,
         "description": "A unique value. A retry with the same one repeats the first response."
-        " The key is kept for 24 hours, or for `idempotency_window_ms` in the nodes'"
+        " The key is kept for 24 hours, or for `idempotency_window` in the nodes'"
         " `[limits.client]`. After that, a retry is applied as a new request.",
     },
     "Last-Event-ID": {"type": "string", "pattern": "^[0-9]{1,18}$"},

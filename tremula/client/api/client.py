@@ -276,10 +276,8 @@ class Client(
         elses: Iterable[Sequence[Any]] = (),
         **wait: Unpack[TimeoutOptions],
     ) -> Decided:
-        """Atomically apply `then` if every `compare(...)` holds, and `otherwise` if not.
-
-        `thens` and `elses` are older names for the two branches.
-        """
+        """Atomically apply `then` if every `compare(...)` holds, and `otherwise` if not."""
+        # `thens` and `elses` are older names for the two branches.
         name, args = effects.txn(compares, then or thens, otherwise or elses)
         succeeded, results = await self.request(name, args, **wait)
         asked = args[1 if succeeded else 2]
@@ -491,7 +489,7 @@ class Client(
     async def wait_handled(
         self, handler: str, revision: int, **wait: Unpack[TimeoutOptions]
     ) -> Handled:
-        """Wait until a handler has finished with an event; see `Hooks.wait`."""
+        """Wait until a handler has finished with an event, with any outcome. Raises Timeout."""
         return await self.hooks.wait(handler, revision, **wait)
 
     def watch(

@@ -14,9 +14,8 @@ from tremula.values.units import Duration, in_ms
 class ClientOptions:
     """Settings of one client."""
 
-    # Default request timeout.
-    timeout_ms: int = 10_000
-    timeout: Duration | None = None  # the same as a duration; converted to `timeout_ms`
+    timeout_ms: int = 10_000  # `timeout` is converted to this
+    timeout: Duration | None = None  # the timeout of each request; None means "10s"
     # Timeout per node for a request that can be retried. A node cut off from its cluster must not
     # use up the whole timeout while another node could respond. Once an attempt has timed out, the
     # client tries the next node, and gives this one ten times as long until it is fast again.

@@ -56,7 +56,7 @@ class HookOptions(TypedDict, total=False):
 
 
 class HookKeywords(HookOptions, total=False):
-    """All `HookOptions`, and these other spellings of them."""
+    """All `HookOptions`, and their older spellings (docs/reference/older-forms.md)."""
 
     retry_count: int | None  # `max_attempts` minus one
     retry_pauses: Sequence[Duration] | None  # `backoff`

@@ -75,7 +75,7 @@ class PayloadType:
         if event.is_erased:
             raise Refused("the payload was erased")
         if event.topic == _WRITTEN and event.value is None:
-            raise Refused("the event does not have the key's value: read it with context.client")
+            raise Refused("the event does not have the key's value: read it with context.store")
         try:
             if event.topic == _WRITTEN:
                 return self._decode(delivery)

@@ -43,14 +43,14 @@ def hook_outcome(returned: object) -> Outcome:
         return Succeeded((returned,))
     if not isinstance(returned, list | tuple):
         raise TypeError(
-            f"the handler returned {type(returned).__name__}; None, or effects like put(...) in a"
-            " list, are expected"
+            f"the handler returned {type(returned).__name__}; None, or effects like publish(...) in"
+            " a list, are expected"
         )
     for item in returned:
         if not isinstance(item, Effect):
             raise TypeError(
                 f"the handler returned a list with {type(item).__name__} in it;"
-                " only effects like put(...) are expected"
+                " only effects like publish(...) are expected"
             )
     return Succeeded(tuple(returned))
 

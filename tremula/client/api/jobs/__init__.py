@@ -462,9 +462,8 @@ class Queueing(Requesting):
     ) -> None:
         """Run a function for each job of a queue, until SIGTERM or Ctrl-C.
 
-        `functions` is one function, a list of functions with `@job` or `@workflow`, or a mapping
-        from job names to functions. Sync functions run in threads. Async ones run on the loop of
-        an async client; the blocking client chooses by `loop=`, their code and TREMULA_LOOP.
+        `functions` is a list of functions with `@job` or `@workflow`. Sync ones run in threads.
+        Async ones run on the loop of an async client, or else on that of `loop=` or TREMULA_LOOP.
         docs/reference/workers.md compares this with the supervised worker.
         """
         from tremula.client.api.jobs.work import worker as job_worker
