@@ -31,7 +31,7 @@ from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from tremula.client import Client
 from tremula.client.api.results import event_from_wire
 from tremula.errors import Forbidden, Rejected
-from tremula.events.event import Event
+from tremula.events.event import Event, PublishedData
 from tremula.events.publisher import cloud_event
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values import exact_json
@@ -391,8 +391,7 @@ def _user_data(group: str, letter: dict[str, Any], event: Event | None) -> tuple
             f"{event.topic} is a system event and has no user payload",
             hint="`cluster dlq show` prints its fields.",
         )
-    payload, content_type, headers, *_ = event.data
-    return payload, content_type, headers
+    return event.payload, event.content_type, event.data[PublishedData.HEADERS]
 
 
 def _row(letter: dict[str, Any]) -> list[object]:

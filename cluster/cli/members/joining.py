@@ -14,6 +14,7 @@ from cluster.cli.console.outcome import Exit, Failure, failure_of
 from cluster.cli.console.output import Output
 from tremula.client import Client
 from tremula.errors import Rejected, TremulaError, UnknownRequest
+from tremula.events.event import MembershipData
 
 POLL_INTERVAL_S: Final = 0.1
 _TEMPORARY: Final = (
@@ -137,8 +138,9 @@ class Joining:
         page = await self.client.query_events(pattern=topic, limit=1, descending=True)
         if not page.events:
             return False
-        member, change = page.events[0].data[2:4]
-        return (member, change) == (self.name, "promoted")
+        data = page.events[0].data
+        change = data[MembershipData.AFFECTED_NODE], data[MembershipData.CHANGE_TYPE]
+        return change == (self.name, "promoted")
 
     async def _change(self, request: str, arguments: list[object], sentence: str) -> _Wait:
         await self.client.request(request, [self.name, *arguments])

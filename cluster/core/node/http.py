@@ -82,9 +82,7 @@ async def _request_head(session: Session) -> tuple[str, str] | None:
         if not chunk or len(received) > REQUEST_BYTES_MAX:
             return None
     match received.partition(b"\r\n")[0].split(b" "):
-        case [method, target, version] if version.startswith(b"HTTP/1.") and target.startswith(
-            b"/"
-        ):
+        case [method, target, version] if version.startswith(b"HTTP/1.") and target[:1] == b"/":
             return method.decode("ascii", "replace"), target.decode("ascii", "replace")
     return None
 
