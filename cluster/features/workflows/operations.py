@@ -74,17 +74,12 @@ def begin_attempt(apply: ApplyContext, run: table.RunRow) -> list[Any]:
     unique_key, submitted_ms, has_cause = apply.execute(query, (run.id,)).get
     entries = run.next_number - run.first_number
     is_cancelled = run.cancellation == table.REQUESTED
+    begun = [unique_key, entries, run.restarts, is_cancelled, submitted_ms]
+    if apply.version < details.SINCE:
+        return begun
     origin = origins.origin_of(apply.connection, run.id) if has_cause else NO_ORIGIN
     has_timers = True  # the cluster can record the timers of the function's event loop
-    begun = [
-        unique_key,
-        entries,
-        run.restarts,
-        is_cancelled,
-        submitted_ms,
-        origin.start_revision,
-        has_timers,
-    ]
+    begun += [origin.start_revision, has_timers]
     if apply.version < details.CLEAN_STOPS_SINCE:
         return _released_begun(apply.version, begun)
     return [*begun, journal.take_clean_stop(apply, run)]
@@ -364,9 +359,5 @@ def _require_unused_id(apply: ApplyContext, options: dict[str, Any]) -> Rejectio
 
 def _released_begun(version: int, begun: list[Any]) -> list[Any]:
     """Before entry version 15, the result of `workflow.begin` had fewer items."""
-    *first_items, start_revision, _has_timers = begun
-    if version < details.SINCE:
-        return first_items
-    if version < details.TIMERS_SINCE:
-        return [*first_items, start_revision]
-    return begun
+    *without_timers, _has_timers = begun
+    return without_timers if version < details.TIMERS_SINCE else begun
