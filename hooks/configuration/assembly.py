@@ -38,6 +38,7 @@ _FILE_KEYS: Final = ("handlers", "hooks", "schedules")
 
 Locate = Callable[[Path], str]
 """Returns the location of a key as FILE:LINE."""
+_IN_NODE_FILE: Final = ""  # the location of what the node's own configuration defines
 
 
 class Candidate(NamedTuple):
@@ -164,7 +165,7 @@ def assemble(
     """
     found = [_with_path(config, problem) for problem in problems]
     candidates = [
-        Candidate(handler, "", ("hooks", "handlers", number))
+        Candidate(handler, _IN_NODE_FILE, ("hooks", "handlers", number))
         for number, handler in enumerate(config.handlers)
     ]
     for file in files:
@@ -172,7 +173,7 @@ def assemble(
         found += file.problems
     named = {_function_of(candidate.handler) for candidate in candidates}
     vetoes = [
-        Candidate(veto.code, "", ("hooks", "veto", number))
+        Candidate(veto.code, _IN_NODE_FILE, ("hooks", "veto", number))
         for number, veto in enumerate(config.vetoes)
         if veto.code is not None
     ]
@@ -220,7 +221,9 @@ def _schedules(
     config: HooksConfig, files: Sequence[HandlersFile], found: list[LoadProblem]
 ) -> tuple[DeclaredSchedule, ...]:
     """Collect the schedules. As with handlers, the first of each name wins."""
-    kept = {schedule.name: LocatedSchedule(schedule, "") for schedule in config.schedules}
+    kept = {
+        schedule.name: LocatedSchedule(schedule, _IN_NODE_FILE) for schedule in config.schedules
+    }
     for schedule, location in (each for file in files for each in file.schedules):
         if schedule.name in kept:
             first = kept[schedule.name].location or "the node's configuration file"

@@ -84,7 +84,7 @@ class KeptCommand(Command):
         super().__init__(arguments, environment)
         self._marks = variables if is_foreground else {}  # see `_is_root`
         self._program = find_program(arguments[0])
-        self._group = os.getpgrp() if is_foreground else -1
+        self._group = os.getpgrp() if is_foreground else keeper_main.NEW_SESSION
         self._ignored = [
             f"{n:d}" for n in keeper_main.CAUGHT if signal.getsignal(n) == signal.SIG_IGN
         ]

@@ -43,7 +43,7 @@ def acquire(
         return Rejection("limit_exceeded", f"lock.acquire: a name has at most {limits}")
     if ttl_ms is not None and (problem := lease_operations.ttl_problem(ttl_ms)):
         return problem
-    kind, limit, wait = (_DEFAULTS | (options or {})).values()
+    kind, limit, wait = _with_defaults(options or {})
     if (active := queue.limit_of(apply, name)) not in (None, limit):
         detail = f'"{name}" is in use with a limit of {active}, not {limit}; use the same limit'
         return Rejection("lock_limit_mismatch", detail)
@@ -53,7 +53,7 @@ def acquire(
         granted = lease_operations.grant(apply, ttl_ms, lease)
         if isinstance(granted, Rejection):
             return granted
-    token = kv.put(apply, key, value, None, 0, lease)
+    token = kv.put(apply, key, value, expected_revision=0, lease=lease)
     if isinstance(token, Rejection):
         return token
     queue.set_kind(apply, token, kind, limit)
@@ -85,12 +85,17 @@ def release(apply: ApplyContext, key: Any, revoke: Any = None) -> list[bool] | R
     return [was_holder, is_revoked]
 
 
+def _with_defaults(options: dict[str, Any]) -> tuple[Any, Any, Any]:
+    merged = _DEFAULTS | options
+    return merged["kind"], merged["limit"], merged["wait"]
+
+
 def _options_problem(options: Any) -> Rejection | None:
     if options is None:
         return None
     if options.__class__ is not dict or not options.keys() <= _DEFAULTS.keys():
         return malformed(f"lock.acquire: the options are {', '.join(_DEFAULTS)}")
-    kind, limit, wait = (_DEFAULTS | options).values()
+    kind, limit, wait = _with_defaults(options)
     if kind not in _KINDS or wait.__class__ is not bool:
         return malformed(f"lock.acquire: kind is one of {', '.join(_KINDS)}, and wait a boolean")
     if not is_count(limit, 1) or limit > (LOCK_HOLDERS_MAX if kind == "semaphore" else 1):

@@ -42,6 +42,7 @@ _MERGE_S = 0.03
 _WITNESS_S_MAX = 1.0
 _SLEEP_S_MAX = 3600.0
 _READ_BYTES = 4096
+NEW_SESSION = -1  # in place of a process group
 _NEVER = float("inf")
 
 
@@ -75,7 +76,7 @@ class _Witness:
 
 
 class Keeper:
-    """Supervises the command. `group` is the wrapper's process group, or -1 for a new session."""
+    """Supervises the command. `group` is the wrapper's process group, or NEW_SESSION."""
 
     def __init__(self, control: int, group: int, *, forwards_signals: bool = True) -> None:
         self._forwarded = FORWARDED if forwards_signals else ()
@@ -99,7 +100,7 @@ class Keeper:
         for number in CAUGHT:
             signal.signal(number, lambda *_: None)  # `_receive` reads the number from `_signals`
         process_tree.prctl(process_tree.SET_CHILD_SUBREAPER, adopts_orphans)
-        if self._group >= 0:
+        if self._group != NEW_SESSION:
             os.setpgid(0, self._group)
         # The child waits for a byte on this pipe before it becomes the command.
         gate, opener = os.pipe()
@@ -108,7 +109,7 @@ class Keeper:
             try:
                 os.close(opener)
                 process_tree.prctl(process_tree.SET_DEATH_SIGNAL, signal.SIGKILL)
-                if self._group < 0:
+                if self._group == NEW_SESSION:
                     os.setsid()
                 if os.read(gate, 1):  # The keeper is ready for whatever the command does.
                     signal.set_wakeup_fd(-1)
@@ -117,7 +118,7 @@ class Keeper:
                 self._report("failed", error.errno or 0)
             finally:
                 os._exit(127)
-        self._witness = _Witness() if self._group >= 0 else None
+        self._witness = _Witness() if self._group != NEW_SESSION else None
         with suppress(PermissionError):  # It has a group of its own already.
             os.setsid()  # to outlive a SIGKILL or a SIGSTOP for the wrapper's group
         signal.pthread_sigmask(signal.SIG_UNBLOCK, CAUGHT)

@@ -32,7 +32,7 @@ from tremula.runtime.loading.plans import FunctionPlan, make_plans
 from tremula.runtime.loading.program import Handler, WorkerError, check_project
 from tremula.runtime.loading.saved_code import discard_saved_code, save_code, use_saved_code
 from tremula.runtime.processes.frames import pack
-from tremula.runtime.processes.keeper_main import CAUGHT, Keeper
+from tremula.runtime.processes.keeper_main import CAUGHT, NEW_SESSION, Keeper
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.protocol import FORK_SAVED, ROLE_VARIABLE, RUNNER
@@ -181,7 +181,7 @@ def _keep(run: Run, adopts_orphans: bool, control: int, channel: int, board: int
 
     try:
         os.setsid()
-        keeper = Keeper(control, group=-1, forwards_signals=False)
+        keeper = Keeper(control, group=NEW_SESSION, forwards_signals=False)
         keeper.start(become_runner, adopts_orphans=adopts_orphans)
         os.close(channel)
         keeper.run()
