@@ -109,7 +109,7 @@ def _check_shaping(reader: TableReader) -> None:
     if longest and not debounce:
         reader.problem("debounce_ms_max", "has no effect without debounce")
     elif longest and longest < debounce:
-        reader.problem("debounce_ms_max", f"must not be below debounce_ms ({debounce})")
+        reader.problem("debounce_ms_max", f"must not be below debounce ({debounce} ms)")
     if "breaker_open_ms" in table and not values.get("breaker_failures"):
         reader.problem("breaker_open_ms", "has no effect without breaker_failures")
 

@@ -204,7 +204,7 @@ class PythonRunner(Runner, Observer):
     async def _close(self, pool: Pool, *, is_last: bool) -> None:
         with trio.move_on_after(self._limits.host_callbacks_ms_max / 1000):
             return await pool.close(is_last=is_last)
-        self._log.warning("shut-down callbacks exceeded host_callbacks_ms_max", host=_NAME)
+        self._log.warning("shut-down callbacks exceeded host_callbacks_max", host=_NAME)
         pool.kill()
         with trio.move_on_after(KILL_WAIT_S):
             await pool.close(is_last=is_last)

@@ -198,6 +198,6 @@ def _raft(raft: RaftSection) -> Iterator[Problem]:
     if raft.election_timeout_max_ms <= raft.election_timeout_min_ms:
         yield Problem(
             ("raft", "election_timeout_max_ms"),
-            f"must be above election_timeout_min_ms ({raft.election_timeout_min_ms}): "
+            f"must be above election_timeout_min ({raft.election_timeout_min_ms} ms): "
             f"candidates that wait equally long split the vote; got {raft.election_timeout_max_ms}",
         )

@@ -65,7 +65,7 @@ def _idempotency_findings(node: Node) -> Iterator[Finding]:
     bytes_max = node.config.limits.client.idempotency_bytes_max
     if count := count_full_callers(node.machine.connection, bytes_max):
         text = f"new idempotency keys are refused for callers that have used their share ({count})"
-        remedy = "Raise limits.client.idempotency_bytes_max, or lower idempotency_window_ms."
+        remedy = "Raise limits.client.idempotency_bytes_max, or lower idempotency_window."
         yield Finding("state", "warning", text, remedy)
 
 

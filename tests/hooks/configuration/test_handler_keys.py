@@ -353,7 +353,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str]] = [
         "throttle_ms: cannot be combined with batch_max: it keeps only",
     ),
     ({**SHELL, "debounce_ms_max": 5}, "debounce_ms_max: has no effect without debounce"),
-    ({**SHELL, "debounce_ms": 5, "debounce_ms_max": 4}, "must not be below debounce_ms (5)"),
+    ({**SHELL, "debounce_ms": 5, "debounce_ms_max": 4}, "must not be below debounce (5 ms)"),
     ({**SHELL, "batch_wait_ms": 5}, "batch_wait_ms: has no effect unless batch_max is above 1"),
     ({**SHELL, "breaker_open_ms": 5}, "breaker_open_ms: has no effect without breaker_failures"),
     (

@@ -146,7 +146,7 @@ class Functions:
         if not (wait([ended], seconds).done and ended.result()):
             raise CallbackFailed(
                 f"callback {name_of(function)} timed out: shorten it, or raise [limits.hooks]"
-                " host_callbacks_ms_max"
+                " host_callbacks_max"
             )
 
     def _log(self, message: str, error: CallbackFailed) -> None:

@@ -156,7 +156,7 @@ def test_certificates_come_together_and_exclude_insecure(tmp_path: Path) -> None
         ("[limits.gateway]\ncallers_max = 0", "callers_max) > 0"),
         (INCOMING * 2, 'node.toml:12: webhooks.incoming[1].path: "/a" is listed twice:'),
         ("[raft]\nheartbeat_ms = 150", "at least 3 heartbeats, 450 ms"),
-        ("[raft]\nelection_timeout_max_ms = 300", "above election_timeout_min_ms"),
+        ("[raft]\nelection_timeout_max_ms = 300", "above election_timeout_min (300 ms)"),
         ("[raft]\nheartbeat_ms = 1", "expected an integer from 5 to 10000"),
         ("[limits.client]\npage_rows_max = 90000", "page_rows_max <= RANGE_ROWS_MAX"),
         (
