@@ -35,6 +35,7 @@ from tremula.effects import Effect
 from tremula.events.topics import Pattern
 from tremula.runtime.api.context import Log
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.values import read_sets
 from tremula.values.encoding import keep_tail
 
 _EXTERNAL: Final = (HandlerType.SHELL, HandlerType.WEBHOOK)
@@ -104,9 +105,11 @@ class RuleCaller:
         times.append(f"{rule.name} {(trio.current_time() - started) * 1000:.0f} ms")
         for item, outcome in zip(items, outcomes, strict=True):
             if isinstance(outcome, Succeeded):
-                if outcome.effects and not rule.transform:
+                # A rule commits nothing, so the reads of its store have nothing to protect.
+                effects = [each for each in outcome.effects if each.name != read_sets.CHECK]
+                if effects and not rule.transform:
                     self._report_ignored_effects(rule)
-                problem = _apply_rewrite(item, outcome.effects) if rule.transform else None
+                problem = _apply_rewrite(item, effects) if rule.transform else None
                 if problem is not None and verdict.record_failure(rule, item, problem):
                     return True
                 continue

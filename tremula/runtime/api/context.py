@@ -306,6 +306,12 @@ class HookContext:
     @property
     def event_id(self) -> str:
         """An id that is the same for every attempt on every node, for deduplication elsewhere."""
+        if self.delivery.is_proposed:
+            hazards.report(
+                "id_in_veto_rule",
+                "a veto rule reads context.event_id, which is the same for all writes, because"
+                " they are not committed yet: decide from the write and from context.store",
+            )
         return event_id(self.cluster_id, self.revision)
 
     def content(self) -> Any:

@@ -67,6 +67,11 @@ class Delivery(NamedTuple):
         return self.fact == self.event.revision and self.topic not in (KEY_CHANGED, RESET)
 
     @property
+    def is_proposed(self) -> bool:
+        """Whether this is a write that a veto rule checks, which has no revision yet."""
+        return not self.event.revision
+
+    @property
     def is_reset(self) -> bool:
         """Whether this runs the `on_reset` of a hook on keys."""
         return self.fact == self.event.revision and self.topic == RESET

@@ -21,7 +21,7 @@ def check_writes(
 ) -> None:
     """Report a hazard if a write may undo a later change of an event's key. Hot path."""
     keys = {each.event.key for each in deliveries if each.is_change or each.topic == _WRITTEN}
-    if not keys or not deliveries[0].revision:  # a veto rule's `put` replaces the proposed write
+    if not keys or deliveries[0].is_proposed:  # a veto rule's `put` replaces the proposed write
         return
     for key in _unconditional_keys((each.name, *each.arguments) for each in writes):
         if key in keys and (store is None or not has_read(store, key)):

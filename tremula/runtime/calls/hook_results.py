@@ -59,9 +59,8 @@ def _is_result(function: Callable[..., Any], delivery: Delivery, returned: objec
     Without a caller, a result needs a return annotation, so that a mistake like `return "key", 1`
     is reported.
     """
-    # Revision 0 marks a request that a veto rule checks. There, `return False` must be an error,
-    # because a success would allow the request.
-    if not delivery.revision:
+    # In a veto rule, `return False` must be an error, because a success would allow the request.
+    if delivery.is_proposed:
         return False
     if isinstance(returned, list | tuple) and any(isinstance(each, Effect) for each in returned):
         return False

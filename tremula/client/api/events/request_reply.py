@@ -316,7 +316,7 @@ def _report_hazards(idempotency_key: str | None) -> None:
             " conflicts, times out or is cancelled, and the caller holds a slot while it waits."
             " To change several keys together, use one transaction: pass context.store to a plain"
             " function. To notify a hook, return send(function, payload). To wait for its result,"
-            " use run.call in a workflow",
+            " use run.call in a workflow. In a veto rule, read context.store",
         )
     if idempotency_key is None:
         hazards.report(
