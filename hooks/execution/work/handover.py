@@ -30,16 +30,24 @@ def keep_started(partition: PartitionWork, scheduler: Scheduler) -> None:
     for key in list(partition.queues.values()):
         kept_to = 0
         if key.events and not partition.is_held(key.events[0]):
-            first = key.events[0]
             kept_to = surviving_to(key.name, scheduler)
-            if not kept_to and free and (key.is_repeating or first.attempt > 1):
-                kept_to = first.revision
-                free -= 1
+            if not kept_to and free and (count := min(free, _count_waiting(key))):
+                kept_to = key.events[count - 1].revision
+                free -= count
         partition.drop_after(key, kept_to)
         if not key.events:
             scheduler.update(key)
     for item in partition.open.values():
         item.is_kept = True
+
+
+def _count_waiting(key: KeyQueue) -> int:
+    """Count a key's events up to the last with a delay or a failed attempt.
+
+    That is its first event, unless a conflict has put earlier ones back.
+    """
+    failed = (number for number, item in enumerate(key.events, 1) if item.attempt > 1)
+    return max(failed, default=int(key.is_repeating))
 
 
 def follow_others(

@@ -251,6 +251,10 @@ class Model:
         if self.is_calm:
             assert now_ms >= self.snoozed_until.get(item.revision, 0), "a snooze was shortened"
             assert item.attempt >= self._attempts.get(item.revision, 1), "a count was reset"
+        # After a conflict, the later events of its key have seen undone writes, and run again.
+        for revision in list(self.snoozed_until):
+            if revision > item.revision and self.keys[revision] == item.key:
+                del self.snoozed_until[revision]
         self._tokens[item.key] = token
         self._attempts[item.revision] = item.attempt
         if self.random.random() < 0.1:

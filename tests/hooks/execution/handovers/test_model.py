@@ -50,6 +50,12 @@ def test_each_event_commits_once_and_in_order(seed: int) -> None:
     Model(seed).run()
 
 
+@pytest.mark.slow
+def test_a_count_survives_a_conflict_of_an_earlier_event() -> None:
+    """In this schedule, the partition moves while the failed event is the second of its key."""
+    Model(504).run()
+
+
 def test_a_partition_is_not_released_beside_a_survivor(monkeypatch: pytest.MonkeyPatch) -> None:
     """Random schedules rarely change a worker's node just before a deploy of another policy."""
     Model(2).release_beside_survivors()
