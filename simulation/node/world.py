@@ -306,6 +306,7 @@ class World(Environment):
         self.faults.heal_only(quorum)
         self.record("world", f"only {', '.join(quorum)} are healed")
         self.is_in_liveness_phase = True
+        await self._wait_until(liveness.has_quorum, "the quorum is connected", quorum)
         await self._wait_until(liveness.is_deployed, "the quorum has the probes' hook", quorum)
         liveness.begin_probes()
         while not liveness.is_done():

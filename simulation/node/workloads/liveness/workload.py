@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from itertools import count
+from itertools import count, permutations
 from math import inf
 from random import Random
 from typing import Any, Final
@@ -151,6 +151,14 @@ class Liveness(Workload):
         self._faulty = names[: len(self.world.options.lasting_faults)]
         self.quorum = sorted(names[len(self._faulty) :])
         return self.quorum
+
+    def has_quorum(self) -> bool:
+        """Return whether the healed nodes are connected. One may still be exiting after a fault."""
+        machines = self.world.machines
+        return all(
+            machines[one].has_core and machines[one].core.is_connected(other)
+            for one, other in permutations(self.quorum, 2)
+        )
 
     def is_deployed(self) -> bool:
         """Return whether the hook can be called. The safety phase may have committed nothing."""
