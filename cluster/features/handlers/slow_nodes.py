@@ -38,7 +38,7 @@ from tremula.runtime.tasks.callback_result import await_callback
 PROBE_PAUSE_S: Final = 0.5
 ALL_SLOW_PAUSE_S: Final = 10.0  # probes must not add to the load of a slow cluster
 PROBE_TIMEOUT_S: Final = 10.0
-HANDOVER_MEASUREMENTS: Final = 3  # of a second or more each, so that a hiccup moves nothing
+HANDOVER_MEASUREMENTS: Final = 3  # of about a second each, so that a hiccup moves nothing
 RETRY_PAUSE_S: Final = SLOW_FROM_S / 10
 REPORT_VALID_S: Final = 3 * PROBE_TIMEOUT_S  # a slow peer may have restarted
 # The write that is timed: a keepalive for no member, without a session. It changes nothing.
@@ -145,7 +145,7 @@ class SlowNodes:
         term = core.term
         for _ in range(HANDOVER_MEASUREMENTS):
             own_s, peers_s = await delays.measure()
-            limit_s = leader_limit_s(peers_s.values(), core.members.quorum)
+            limit_s = leader_limit_s(peers_s.values(), core.members.quorum, core.fsync_s)
             if limit_s > PROBE_TIMEOUT_S or (own_s < limit_s and not self._slowness.is_slow):
                 return
             with trio.move_on_after(limit_s):
@@ -154,7 +154,8 @@ class SlowNodes:
         if core.term != term or not core.is_leader:
             return
         slow = self.names()
-        reachable = set(filter(core.is_responsive, core.progress()))
+        connected = filter(core.is_connected, core.progress())
+        reachable = set(filter(core.is_responsive, connected))
         target = min(peers_s, key=lambda name: (name not in reachable, name in slow, peers_s[name]))
         self._node.log.warning("this leader is much slower than its peers", successor=target)
         core.transfer_leadership(trio.current_time(), target, lambda outcome: None)

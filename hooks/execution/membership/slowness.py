@@ -20,14 +20,18 @@ RECOVERY_S_FIRST: Final = 10.0
 RECOVERY_S_MAX: Final = 600.0
 
 
-def latency_limit_s(peers_s: Collection[float]) -> float:
+def latency_limit_s(peers_s: Collection[float], floor_s: float = SLOW_FROM_S) -> float:
     """Return the latency from which a node is slower than most of its peers."""
-    return max(SLOW_FROM_S, SLOW_FACTOR * median_high(peers_s)) if peers_s else inf
+    return max(floor_s, SLOW_FACTOR * median_high(peers_s)) if peers_s else inf
 
 
-def leader_limit_s(peers_s: Collection[float], quorum: int) -> float:
-    """Return the delay from which a leader is slower than a majority that does not need it."""
-    return latency_limit_s(sorted(peers_s)[quorum - 1 : quorum])
+def leader_limit_s(peers_s: Collection[float], quorum: int, fsync_s: float = 0.0) -> float:
+    """Return the delay from which a leader is slower than a majority that does not need it.
+
+    Under load, a write also waits for the running commit, which counts towards the floor.
+    """
+    floor_s = SLOW_FROM_S - min(fsync_s, SLOW_FROM_S / 2)
+    return latency_limit_s(sorted(peers_s)[quorum - 1 : quorum], floor_s)
 
 
 def _next_period_s(period_s: float, calm_s: float) -> float:

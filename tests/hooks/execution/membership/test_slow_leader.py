@@ -1,12 +1,14 @@
 """A leader hands over if, and only if, a majority is much faster."""
 
+import itertools
 from functools import partial
 from random import Random
 
 import pytest
 import trio
 
-from cluster.features.handlers.slow_nodes import SlowNodes
+from cluster.features.handlers.delays import Delays
+from cluster.features.handlers.slow_nodes import HANDOVER_MEASUREMENTS, SlowNodes
 from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.execution.membership.slow_disks import a_follower, node_of, slow_down, write_for
 from tests.simulation.mutants.mutant import edit
@@ -81,6 +83,50 @@ def test_a_slow_leader_asks_about_a_voter_that_it_cannot_reach(is_alive: bool) -
         await slow_down(cluster, [leader], 1)
         await write_for(cluster, 7, via=leader)
         assert handovers(cluster) == is_alive
+
+    SimulatedCluster(0).run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("fsync_s", "count", "expected"),
+    [(0.3, 1, 1), pytest.param(0.2, 1, 0, marks=FULL), pytest.param(0.3, 2, 0, marks=FULL)],
+)
+def test_the_floor_counts_two_commits(fsync_s: float, count: int, expected: int) -> None:
+    """With two clients, each write waits for the other's fsync and then for its own."""
+
+    async def scenario(cluster: Cluster) -> None:
+        leader = cluster.leader
+        await slow_down(cluster, [leader, a_follower(cluster)][:count], fsync_s)
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(write_for, cluster, 7, leader)
+                await cluster.sleep(0.1)
+        assert handovers(cluster) == expected
+
+    SimulatedCluster(0).run(scenario)
+
+
+@pytest.mark.parametrize("position", [pytest.param(0, marks=FULL), 1])
+def test_the_successor_is_still_connected(position: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Either follower may be lost between the last measurement and the handover."""
+
+    async def scenario(cluster: Cluster) -> None:
+        leader = cluster.leader
+        followers = [name for name in cluster.names if name != leader]
+        lost = followers.pop(position)
+        measure = Delays.measure
+        numbers = itertools.count(1)
+
+        async def measure_and_crash(delays: Delays) -> tuple[float, dict[str, float]]:
+            own_s, peers_s = await measure(delays)
+            if next(numbers) == HANDOVER_MEASUREMENTS:
+                cluster.crash(lost)
+            return own_s, peers_s
+
+        monkeypatch.setattr(Delays, "measure", measure_and_crash)
+        await slow_down(cluster, [leader], 1)
+        await write_for(cluster, 7, via=leader)
+        assert [cluster.leader] == followers
 
     SimulatedCluster(0).run(scenario)
 
