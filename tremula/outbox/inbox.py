@@ -50,7 +50,8 @@ def _record_id(source: Any, event: Event | None) -> str:
     if hasattr(source, "deliveries"):
         if event is None and len(source.deliveries) > 1:
             raise TypeError("a batch may differ when it is retried: pass each of context.events")
-        return f"{source.handler}/{event_id(source.cluster_id, (event or source.event).revision)}"
+        own_id = source.event_id if event is None else event_id(source.cluster_id, event.revision)
+        return f"{source.handler}/{own_id}"
     if hasattr(source, "delivery"):
         return _timed_id("job", source.delivery.event)  # without its queue, which can change
     raise TypeError(
