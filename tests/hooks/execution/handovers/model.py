@@ -251,7 +251,7 @@ class Model:
         if self.is_calm:
             assert now_ms >= self.snoozed_until.get(item.revision, 0), "a snooze was shortened"
             assert item.attempt >= self._attempts.get(item.revision, 1), "a count was reset"
-        # After a conflict, the later events of its key have seen undone writes, and run again.
+        # After a conflict, the later events of its key run again, with or without a handover.
         for revision in list(self.snoozed_until):
             if revision > item.revision and self.keys[revision] == item.key:
                 del self.snoozed_until[revision]
