@@ -110,7 +110,7 @@ async def _list_errors(cli: Cli, group: str, letters: AsyncGenerator[dict[str, A
     cli.out.show_table({"errors": found}, titles, rows)
     if found:
         cli.out.note(
-            f"`{_repeat_command(group)} --error TEXT` repeats those whose error contains TEXT"
+            f"`cluster dlq redrive {group} --error TEXT` redrives those whose error contains TEXT"
         )
     else:
         cli.out.note(f'group "{group}" has no dead letters')
@@ -172,7 +172,7 @@ async def _edit(
         arguments = [group, revision, data, content_type or old_type, merged or None]
         await client.request("dlq.edit", arguments)
     cli.out.print_result(
-        f"edited: `{_repeat_command(group, revision)}` delivers it again",
+        f"edited: `cluster dlq redrive {group} {revision}` delivers it again",
         {"group": group, "revision": revision, "size_bytes": len(data)},
     )
 
@@ -379,13 +379,6 @@ async def _resolve_group(client: Client, name: str) -> str:
         hint=f"If it exists, you lack one of these grants: {', '.join(grants)}.",
         error_code=errors[0].code,
     )
-
-
-def _repeat_command(group: str, revision: int | None = None) -> str:
-    """Return the recommended command that repeats one dead letter, or those that options select."""
-    if group.startswith(QUEUE_PREFIX):
-        return f"cluster job retry {group.removeprefix(QUEUE_PREFIX)} {revision or '--state dead'}"
-    return f"cluster dlq redrive {group} {revision or ''}".rstrip()
 
 
 def _user_data(group: str, letter: dict[str, Any], event: Event | None) -> tuple[Any, Any, Any]:

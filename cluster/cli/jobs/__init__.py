@@ -284,7 +284,7 @@ async def _retry(
     if superseded:
         cli.out.note(
             "a hook's dead job is left if its key has a newer change;"
-            f" `cluster dlq redrive job.{queue} --force` runs it anyway"
+            f" `cluster dlq redrive job.{queue} ID --force` runs it anyway"
         )
 
 
