@@ -32,6 +32,12 @@ def declaration_of(definition: HandlerDefinition, status: int) -> Declaration:
     return Declaration(int.from_bytes(digest), int(definition.overlap), int(status))
 
 
+def failed_members(connection: apsw.Connection, group: str) -> set[str]:
+    row = load_group(connection, group)
+    declared = {} if row is None else handovers.declarations(connection, row.id)
+    return {member for member, each in declared.items() if each.status == Status.FAILED}
+
+
 def load(connection: apsw.Connection, group: str, member: str) -> Holdings:
     """Leave out the partitions in which a member with another policy still holds keys."""
     owned = groups.assignments(connection, member, group)

@@ -219,10 +219,15 @@ class Lanes:
         if self.has_siblings or lane.is_on_demand:
             return False
         session = self._session
-        members = groups.members_of(self._port.connection, lane.placement.group)
-        are_local = members_to_evict(members, session.member, session.predecessor).values()
+        connection, group = self._port.connection, lane.placement.group
+        members = groups.members_of(connection, group)
+        others = members_to_evict(members, session.member, session.predecessor)
+        local = {member for member, is_local in others.items() if is_local}
+        if not local:
+            return False
+        heirs = others.keys() - local - holdings.failed_members(connection, group)
         # A join that changes the group's definition must not wait.
-        return any(are_local) and not all(are_local) and session.is_defined(lane.definition)
+        return bool(heirs) and session.is_defined(lane.definition)
 
     def lose(self, groups: Sequence[str]) -> list[Item]:
         """Handle lost membership in `groups`. Return the events whose attempts must be stopped."""

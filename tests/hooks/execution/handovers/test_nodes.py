@@ -55,6 +55,27 @@ def test_other_keys_continue_after_a_crash(overlap: bool) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("rounds", [["ab", "c"], pytest.param(["abc"], marks=pytest.mark.full)])
+def test_restarted_nodes_do_not_wait_for_each_other(rounds: list[str]) -> None:
+    """Each leaves its hooks to the others, but not if all of their members have failed too."""
+
+    @hook("work", name="h")
+    async def work(context: HookContext) -> None:
+        pass
+
+    async def scenario(teams: Teams) -> None:
+        await call_new_keys(teams)
+        for names in rounds:
+            teams.cluster.crash(*names)
+            teams.cluster.restart(*names)
+            await trio.sleep(2.5)
+        await teams.admin.put("connected", "")
+        await call_new_keys(teams)
+
+    simulated(nodes=3, hooks=[work])(scenario)()
+
+
+@pytest.mark.slow
 def test_a_paused_node_keeps_the_order_of_timers_redrives_and_after() -> None:
     """Each key's event runs once, and all that was queued behind it follows."""
     seen: list[tuple[str | None, str]] = []
