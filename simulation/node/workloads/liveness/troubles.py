@@ -67,6 +67,7 @@ class Troubles:
         self._world = world
         self._random = random
         self._runs: Counter[str] = Counter()
+        self._pace = trio.Lock()  # NEW_KEY_EVERY_S holds for all troubles together
         quorum = world.options.nodes // 2 + 1
         self._hook_runs_max = 1 + HOOK_RUNS_PER_MEMBER * quorum
         self._count = quorum * BUFFER_EVENTS + random.randint(4, 16)  # more than all buffers hold
@@ -123,8 +124,9 @@ class Troubles:
 
     async def _publish_gradually(self, client: Client, behavior: str) -> None:
         for key in self._keys(behavior, self._count):
-            await self._publish(client, behavior, [key])
-            await trio.sleep(NEW_KEY_EVERY_S)
+            async with self._pace:
+                await self._publish(client, behavior, [key])
+                await trio.sleep(NEW_KEY_EVERY_S)
 
     async def _failing(self, client: Client) -> None:
         await self._publish_gradually(client, "failing")
