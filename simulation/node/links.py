@@ -195,7 +195,7 @@ class SimulatedSession:
             self._unacknowledged_since = min(self._unacknowledged_since, trio.current_time())
         else:
             self._unacknowledged_since = inf
-        if self._is_unknown:
+        if self._is_unknown or self._has_missed_close():
             self._reset(2 * latency_s)
         elif not self.other._dead:
             if self._links.loss:
@@ -237,6 +237,12 @@ class SimulatedSession:
         if self._peer == host and self.other._dead:
             self._is_unknown = True
             self._reset(KEEPALIVE_S)
+
+    def _has_missed_close(self) -> bool:
+        """Return whether the other end's close was lost. Its host answers data with a reset."""
+        _, repeated_at_s = self._lost
+        is_lost = self.other.closed and trio.current_time() < repeated_at_s
+        return is_lost and self._silent_since() == inf
 
     def _reset(self, after_s: float) -> None:
         self._reset_at = min(self._reset_at, trio.current_time() + after_s)
