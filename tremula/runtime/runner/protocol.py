@@ -100,6 +100,7 @@ class Board(ctypes.Structure):
         ("stopped", ctypes.c_int64),  # that of the last STOP_SIGNAL
         ("overdue", ctypes.c_int64),  # the same, if it was for a timeout
         ("on_loop", ctypes.c_int64),  # the attempt that occupies its event loop now, or 0
+        ("awaits_loop", ctypes.c_int64),  # whether an attempt waits for its first turn on one
         ("steps", ctypes.c_int64),  # how often an attempt has got an event loop
         ("begun", ctypes.c_int64),  # the last attempt that was about to begin
         ("was_quick", ctypes.c_int64),  # whether the last job was sync, and ended within QUICK_S

@@ -241,6 +241,7 @@ class _Runner:
         if loop == "asyncio" and running.request.queue:
             track_asyncio_tasks()
         self._unstarted[running] = True
+        self._board.awaits_loop = True
         (loops.TRIO if loop == "trio" else loops.ASYNCIO).start(task)
         return None
 
@@ -253,7 +254,9 @@ class _Runner:
         variables: Context,
     ) -> None:
         """Await an attempt. On trio, the rest of its series needs no further tasks. Hot path."""
-        if not self._unstarted.pop(running, False):
+        is_recalled = not self._unstarted.pop(running, False)
+        self._board.awaits_loop = bool(self._unstarted)
+        if is_recalled:
             assert isinstance(attempt, Coroutine), "it comes from `call_async`"
             return attempt.close()
         shares_task = loop == "trio" and running.route in self._functions.async_routes

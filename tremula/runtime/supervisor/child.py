@@ -334,8 +334,12 @@ class Child:
 
     @property
     def loop_step(self) -> int | None:
-        """The number of the step that occupies an event loop now."""
-        return int(self._board.steps) if self._board.on_loop else None
+        """The number of the attempts' last step, while one occupies or awaits an event loop.
+
+        Other code can block that loop too, such as a task that an attempt has started.
+        """
+        board = self._board
+        return int(board.steps) if board.on_loop or board.awaits_loop else None
 
     def is_async(self, call: SupervisedCall) -> bool:
         route = call.request.route

@@ -81,7 +81,7 @@ class HookPool(Pool):
 
     def _watch_loop(self) -> None:
         main, now = self.main, trio.current_time()
-        step = main.loop_step if main and main.calls else None
+        step = main.loop_step if main else None
         if main is None or step is None or step != self._step:
             self._step = step
             self._step_seen_at = now

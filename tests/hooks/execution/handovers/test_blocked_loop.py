@@ -54,11 +54,14 @@ def test_a_blocked_copy_keeps_only_the_key_that_blocks_it(local_cluster: LocalCl
 
 
 APP = """
-import os, time
+import asyncio, os, time
 from tremula import hook
 
 @hook("supervised", name="supervised", timeout="30s", loop="asyncio")
 async def serve(context):
+    await {call}
+
+async def work(context):
     with open("keys", "a") as keys:
         keys.write(context.key + " ")
     while context.key == "blocks" and not os.path.exists("continue"):
@@ -67,9 +70,12 @@ async def serve(context):
 
 
 @pytest.mark.full
-def test_so_does_a_supervised_worker(local_cluster: LocalCluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("call", ["work(context)", "asyncio.gather(work(context))"])
+def test_so_does_a_supervised_worker(
+    local_cluster: LocalCluster, tmp_path: Path, call: str
+) -> None:
     """Its process gives back the attempts that wait for the loop, and never runs them."""
-    (tmp_path / "app.py").write_text(APP)
+    (tmp_path / "app.py").write_text(APP.format(call=call))
     client, keys = local_cluster.client, tmp_path / "keys"
     with ExitStack() as stack:
         for _ in range(2):
