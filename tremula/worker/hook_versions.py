@@ -63,28 +63,32 @@ class HookVersions:
         old = self._current
         new = HookWorker(template, HookPool(self._limits, self._nursery, _DeathLog()))
         self.workers.append(new)
-        # Wait for the cluster's decision only if the code has no jobs, or the old version ran
-        # hooks. Otherwise the hooks may all be meant for the nodes, and must not delay the jobs.
+        # Require the cluster's decision only if the code has no jobs, or the old version ran
+        # hooks. Otherwise the hooks may all be meant for the nodes, and must not stop the jobs.
         depends_on_hooks = not template.routes or bool(old and old.accepted)
-        is_running = False
         try:
             if depends_on_hooks and template.hooks:
                 await new.pool.switch_to(template)
-                self._nursery.start_soon(self._run, new)
-                is_running = True
+                self._start(new)
                 await new.decided.wait()
                 _check_refusals(new, old)
+            if old is not None:  # the block gives the new code to queues that already run
+                self._start(new)
+                await new.wait_started()
             yield
         except BaseException:
             new.drain(inf)
             self._nursery.start_soon(self._close, new)
             raise
         finally:
-            if not is_running:
-                self._nursery.start_soon(self._run, new)
+            self._start(new)
         self._current = new
         if old is not None:
             self._nursery.start_soon(self._replace, old, new)
+
+    async def wait_started(self) -> None:
+        if self._current is not None:
+            await self._current.wait_started()
 
     def drain(self, stop_at: float) -> None:
         for worker in self.workers:
@@ -96,6 +100,11 @@ class HookVersions:
 
     def problem(self) -> str | None:
         return self._current.problem() if self._current else None
+
+    def _start(self, worker: HookWorker) -> None:
+        if worker.began_at is None:
+            worker.began_at = trio.current_time()
+            self._nursery.start_soon(self._run, worker)
 
     async def _run(self, worker: HookWorker) -> None:
         try:

@@ -11,6 +11,7 @@ that are meant for the nodes.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 import trio
 
@@ -21,6 +22,8 @@ from tremula.groups.worker_session import HookRefusal
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.supervisor.hook_pool import HookPool
 from tremula.runtime.supervisor.template import Template
+
+START_WAIT_S: Final = 10.0  # for which jobs wait for the hooks of their code
 
 
 class HookWorker(HookAttachment):
@@ -35,6 +38,7 @@ class HookWorker(HookAttachment):
         )
         self.template = template
         self.pool = pool
+        self.began_at: float | None = None
         self.ended = trio.Event()
 
     async def run(self, connection: ConnectionSettings) -> None:
@@ -51,6 +55,12 @@ class HookWorker(HookAttachment):
             self.ended.set()
         if self._has_deployed and not self._is_draining:
             raise WorkerError("the cluster no longer accepts this worker's hooks; see above")
+
+    async def wait_started(self) -> None:
+        """Wait a limited time for the hooks, because a new one misses what a job sends earlier."""
+        assert self.began_at is not None, "it runs"
+        with trio.move_on_at(self.began_at + START_WAIT_S):
+            await self.started.wait()
 
     def problem(self) -> str | None:
         """Return why this worker should not replace another one, or None."""

@@ -223,6 +223,7 @@ class _Supervisor:
         for queue, worker in self._workers.items():
             worker.define(_policies(template, queue), self._deployment(template))
         for queue in template.routes.keys() - self._workers.keys():
+            await self._hooks.wait_started()
             await working.start(self._work, queue, template)
         if queues := ", ".join(template.routes):
             log.info("running up to %d jobs in each of: %s", self._settings.concurrency, queues)

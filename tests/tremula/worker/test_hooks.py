@@ -276,3 +276,34 @@ async def test_a_node_that_stops_repeats_nothing(tmp_path: Path, team: Team) -> 
             assert await cluster.nodes[node].wait_for_exit() == 0
             assert (await client.hooks.wait(team.name, last, timeout=LONG)).is_done
             assert team.calls == ["wait:1", "last:1"]
+
+
+SENDER = """
+from tremula import hook, job, send
+
+for number in range(20):  # so that the hooks take longer to start than the queue
+    globals()[f"other{number}"] = hook(f"other.{number}", name=f"other{number}")(lambda _: None)
+
+@hook("credits", name="credit")
+def credit(context, cents: int):
+    context.store.increment("credited", cents)
+
+@job("payouts")
+def pay(job):
+    return send(credit, 1)
+"""
+
+
+def test_a_new_hook_gets_what_the_first_jobs_of_its_code_send(
+    address: str, client: Client, tmp_path: Path
+) -> None:
+    """It starts at the end of the log, so the queue waits for it."""
+    (tmp_path / "app.py").write_text(SENDER)
+    jobs = [client.submit("payouts", "pay") for _ in range(10)]
+    with WorkerProcess(address, tmp_path, *SUPERVISED, "app") as worker:
+        worker.wait_for(HOOKS_READY)
+        for each in jobs:
+            each.wait(timeout=LONG)
+        last = client.publish("credits", 0)
+        client.hooks.wait("credit", last, timeout=LONG)
+        assert client.get("credited", int) == 10
