@@ -85,6 +85,10 @@ class Runner(Protocol):
         """Return whether the code of a further attempt could not begin now."""
         return False
 
+    def has_suspect(self) -> bool:
+        """Return whether it is stalled on purpose, because an event must run alone."""
+        return False
+
     def recall(self, handler: HandlerDefinition) -> None:
         """End a handler's attempts whose code has not begun, without an outcome."""
         return None

@@ -124,9 +124,16 @@ class WorkerRunner(Runner):
         return self.has_old_process
 
     def is_stalled(self, handler: HandlerDefinition) -> bool:
-        return handler.name in self.stalled
+        return handler.name in self.stalled or self.has_suspect()
+
+    def has_suspect(self) -> bool:
+        return bool(self._unsent or (self.is_isolating and self._calls))
 
     def recall(self, handler: HandlerDefinition) -> None:
+        """A suspect stays, or it would hold up the next worker too."""
+        for call_id, call in list(self._unsent.items()):
+            if call.attempt.handler.name == handler.name and not call.attempt.is_suspect:
+                self._stop(call_id)
         if not self.is_silent:
             self._send((RECALL, handler.name), 0)
 

@@ -28,6 +28,7 @@ from hooks.ports import ClusterPort
 from hooks.replicated import worker_hooks
 from hooks.routing import Decision, RoutingVerdict
 from hooks.workers.runner import WorkerRunner
+from pubsub import groups
 from pubsub.group_state import handovers
 from tremula.runtime.api.delivery import Delivery
 
@@ -110,9 +111,19 @@ class WorkerService(HookService):
 
     @property
     def can_move(self) -> bool:
-        """Whether the service of another node could adopt all running attempts."""
-        is_supported = self.port.entry_version >= handovers.SINCE
-        return is_supported and all(w.definition.hands_over_keys for w in self.works if w.running)
+        """Whether the service of another node could continue all that this one would."""
+        if self.port.entry_version < handovers.SINCE:
+            return False
+        bound = [work for work in self.works if not work.definition.hands_over_keys]
+        if self._stopping:  # it gives up its waiting events anyway
+            return not any(work.running or work.finished for work in bound)
+        return not any(work.has_events for work in bound)
+
+    @property
+    def may_hold_keys(self) -> bool:
+        """Whether it is in a group, or has asked to join one."""
+        is_joining = any(lane.is_joining for lane in self.lanes)
+        return is_joining or bool(groups.memberships(self.port.connection, self.member))
 
     def _is_running(self) -> bool:
         if self._lanes.handovers.resumption.may_return and any(map(_has_waits, self.works)):

@@ -49,6 +49,12 @@ class Administration:
         for member in self.core.members.members:
             self.send(member.name, {"type": "stopping"})
 
+    def has_quorum_of_peers(self) -> bool:
+        """Return whether enough other voters are connected, and are not about to exit."""
+        core = self.core
+        peers = set(core.members.voters) - self._stopping - {core.name}
+        return sum(map(core.is_connected, peers)) >= core.members.quorum
+
     def request(
         self,
         request: Request,

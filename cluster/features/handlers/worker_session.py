@@ -33,6 +33,7 @@ from hooks.execution.membership.resumption import SESSIONS_MAX, Resumption
 from hooks.execution.membership.session import lease_clock_ms
 from hooks.limits import OWNER_HOOKS_MAX
 from hooks.ports import Unavailable
+from hooks.replicated.holdings import failed_members
 from hooks.routing import view_warning
 from hooks.workers.runner import WorkerRunner
 from hooks.workers.service import WorkerService
@@ -47,6 +48,7 @@ from tremula.values.arguments import are_counts
 
 _FLUSH_BYTES: Final = 1024 * 1024  # of events; keeps each response far below the client's limit
 LEADERLESS_MS: Final = 2_000  # after which a worker is sent away: longer than an election
+MOVE_MS: Final = 400  # of a drain, by when it is known whether the other nodes stop too
 RETURN_MS: Final = 1_000  # for which a vanished worker keeps its snoozes, and is not lost
 _ATTEMPT_MAX: Final = 2**31
 _CHECKS_PER_HEARTBEAT: Final = 5
@@ -79,6 +81,7 @@ class WorkerSession:
         self._has_output = trio.Event()
         self._lease_ms = limits.member_ttl_ms - limits.lease_margin_ms
         self._heartbeat_ms = max(1, limits.keepalive_ms // 2)
+        self._check_ms = self._heartbeat_ms / _CHECKS_PER_HEARTBEAT
         self._stamp: float | None = None  # of the last heartbeat
         self._heard_ms = lease_clock_ms()  # when that arrived
         self._granted_ms = 0  # the worker's lease ends no later than this
@@ -224,6 +227,10 @@ class WorkerSession:
         can_resume = bool(self._resumption.suffix) and has_other_nodes and not self._is_leaving
         return can_resume and self._service is not None and self._service.can_move
 
+    def _has_quorum_elsewhere(self) -> bool:
+        administration = self._node.peering.administration
+        return administration is not None and administration.has_quorum_of_peers()
+
     def _count_silence(self, checks: int) -> None:
         self._silent_checks = checks
         if self._runner.is_silent != (checks >= _SILENT_CHECKS):
@@ -288,30 +295,45 @@ class WorkerSession:
         """Give up the attempts of a worker that is gone, once it must have stopped them."""
         await self._closed.wait()
         overlapping = [each.name for each in service.handlers if each.overlap]
-        if self._runner.is_isolating:  # the next worker must not get a suspect without its count
-            await self._record_losses(service, overlapping)
-        self._runner.is_lost = True
+        was_sent_away = self._drain_error is not None
+        self._runner.is_lost = not (was_sent_away or self._may_repeat_crash(overlapping))
         service.recheck_worker()
         until_ms = max(self._granted_ms, self._survivors_until_ms) + self._limits.lease_margin_ms
-        await trio.sleep_until(min(until_ms, lease_clock_ms() + RETURN_MS) / 1000)
+        await self._wait_until_replaced(service, min(until_ms, lease_clock_ms() + RETURN_MS))
         self._resumption.may_return = False
         service.recheck_worker()
         await self._record_losses(service, overlapping)
-        await trio.sleep_until(until_ms / 1000)
+        self._runner.is_lost = True
+        service.recheck_worker()
+        await self._wait_until_replaced(service, until_ms)
         await self._record_losses(service, [*self._lost])
         self._runner.abandon_all()
+
+    def _may_repeat_crash(self, names: Sequence[str]) -> bool:
+        """Return whether the next worker must wait until this loss is counted.
+
+        With `overlap`, an event could otherwise kill all workers before its first loss is counted.
+        """
+        failed = (failed_members(self.port.connection, group_name(name)) for name in names)
+        return bool(self._lost) and (self._runner.is_isolating or any(failed))
+
+    async def _wait_until_replaced(self, service: WorkerService, until_ms: int) -> None:
+        """Wait until a time, or until the worker's next session has taken over all its keys."""
+        with trio.move_on_at(until_ms / 1000):
+            while service.may_hold_keys:  # noqa: ASYNC110
+                await trio.sleep(self._check_ms / 1000)
 
     async def _watch_leases(self, service: WorkerService) -> None:
         """End the session if the worker is silent, or would be better served by another node."""
         attached_ms = lease_clock_ms()
         useful_until_ms = attached_ms + self._lease_ms
-        check_ms = self._heartbeat_ms / _CHECKS_PER_HEARTBEAT
-        leaderless_ms = 0.0
+        leaderless_ms = draining_ms = 0.0
         while True:
-            await trio.sleep(check_ms / 1000)
+            await trio.sleep(self._check_ms / 1000)
             now_ms = lease_clock_ms()
             self._count_silence(self._silent_checks + 1)
-            leaderless_ms = 0 if self._node.leader else leaderless_ms + check_ms
+            leaderless_ms = 0 if self._node.leader else leaderless_ms + self._check_ms
+            draining_ms += 0 if self._drain_error is None else self._check_ms
             if service.needs_membership and not self._node.hooks.needs_long_leases():
                 useful_until_ms = max(useful_until_ms, service.session.valid_until_ms)
             else:  # it has no membership to renew, or any other node would be as slow
@@ -321,6 +343,8 @@ class WorkerSession:
                 self.close(Timeout(self._lease_ms))
             elif now_ms > useful_until_ms or (leaderless_ms >= LEADERLESS_MS and self._can_move()):
                 self.close(NoLeader())
+            elif draining_ms > MOVE_MS and self._can_move() and self._has_quorum_elsewhere():
+                self.close(self._drain_error)  # or its other keys would wait for its attempts
             self._has_output.set()  # the membership may have been renewed
 
     async def _report_state(self, service: WorkerService, deployer: Deployer) -> None:

@@ -126,10 +126,13 @@ class Handovers:
         lane.availability.record(now_ms, is_stalled=is_stalled, is_silent=runner.is_silent)
 
     def _status(self, lane: Lane, now_ms: int, *, is_stopping: bool) -> Status:
-        if self._runners[lane.definition.type].is_lost:
+        runner = self._runners[lane.definition.type]
+        if runner.is_lost:
             return Status.FAILED
         is_needed = not lane.holdings.has_substitute
         status = lane.availability.status(lane.holdings.status, now_ms, is_needed=is_needed)
+        if runner.has_suspect() and not runner.is_silent:
+            status = min(status, Status.ASIDE)  # with `overlap`, the suspect would start again
         return max(status, Status.ASIDE) if is_stopping or not lane.is_wanted else status
 
     def release_unstarted(self, lane: Lane, now_ms: int, is_stopping: bool) -> None:

@@ -117,6 +117,18 @@ def test_other_hooks_repeat_no_more_than_in_0_7(fault: str, options: dict[str, A
     simulated(nodes=3)(scenario)()
 
 
+@simulated(nodes=3)
+async def test_a_worker_stays_for_what_it_cannot_take_along(teams: Teams) -> None:
+    """A hook with one partition would lose its snooze if a node without a leader sent it away."""
+    place = Workplace(teams, partitions=1)
+    node = next(name for name in teams.cluster.names if name != teams.cluster.leader)
+    worker = await place.start(node)
+    sent = await place.begin(-8, keys=1)
+    await disturb(place, "peers", worker, node)
+    assert await place.finish(sent) == [2]
+    assert place.runs[1].began - place.runs[0].began > 7.99
+
+
 @FULL
 @simulated(nodes=3)
 async def test_a_worker_that_comes_back_is_not_lost_with_overlap(teams: Teams) -> None:

@@ -167,6 +167,92 @@ def test_a_worker_survives_its_node(fault: str, leads: bool, bound_s: float, wor
     simulated(nodes=3)(scenario)()
 
 
+@pytest.mark.parametrize("overlap", [False, pytest.param(True, marks=FULL)])
+def test_a_worker_leaves_a_stopping_node_with_its_attempts(overlap: bool) -> None:
+    """The node exits without waiting for them, or for the worker's lease."""
+
+    async def scenario(teams: Teams) -> None:
+        place, cluster = Workplace(teams, overlap=overlap), teams.cluster
+        node = next(name for name in reversed(cluster.names) if name != cluster.leader)
+        for _ in range(2):
+            await place.start(node)
+        long = await place.begin(5)
+        cluster.stop(node)
+        assert await place.time_calls() < 1
+        await trio.sleep(2)
+        assert not cluster._run.machines[node].has_core
+        assert await place.finish(long) == [1] * 4
+
+    simulated(nodes=3)(scenario)()
+
+
+@FULL
+@simulated(nodes=3)
+async def test_workers_stay_if_all_nodes_stop(teams: Teams) -> None:
+    """No other node would take them, and nothing may run again after a clean stop."""
+    place, cluster = Workplace(teams), teams.cluster
+    for name in cluster.names:
+        await place.start(name)
+    long = await place.begin(3, keys=16)
+    for name in cluster.names:
+        cluster.stop(name)
+    cluster.restart(*cluster.names)
+    await trio.sleep(12)
+    assert await place.finish(long) == [1] * 16
+
+
+@FULL
+@simulated()
+async def test_replaced_sessions_do_not_count_as_workers(teams: Teams) -> None:
+    """Twice this number is more than one token may attach."""
+    place = Workplace(teams, partitions=64)
+    workers = [await place.start() for _ in range(20)]
+    sent = await place.begin(12, keys=80)
+    for each in workers:
+        place.workers[each].disconnect()
+    assert await place.finish(sent) == [1] * 80
+
+
+@simulated()
+async def test_an_event_kills_at_most_five_workers_with_overlap(teams: Teams) -> None:
+    """Each loss is counted although the next worker needs to wait for no lease."""
+    killed = []
+
+    class Poisoned(Workplace):
+        async def handle(self, host: str, request: Any, delivery: Any) -> Any:
+            await trio.sleep(0.02)
+            killed.append(host)
+            self.kill(host)
+            await trio.sleep_forever()
+
+    place = Poisoned(teams, overlap=True)
+    for _ in range(6):
+        await place.start()
+    revision = await teams.admin.publish("work", 0, key="poison")
+    assert "worker_lost" in await teams.outcome(revision, "h")
+    assert len(killed) == 5
+
+
+@pytest.mark.parametrize("overlap", [False, pytest.param(True, marks=FULL)])
+def test_an_event_that_runs_alone_holds_no_other_key(overlap: bool) -> None:
+    """After two lost workers it is a suspect. It stays with its third, and the others move."""
+
+    async def scenario(teams: Teams) -> None:
+        place = Workplace(teams, overlap=overlap)
+        for _ in range(4):
+            await place.start()
+        long = await place.begin(6, keys=1)
+        for runs in (2, 3):
+            await trio.sleep(0.1)  # a worker that is lost during its start-up does not count
+            place.kill(place.runs[-1].worker)
+            await teams.eventually(lambda runs=runs: len(place.runs) == runs)
+        assert await place.time_calls() < 1.5
+        assert await place.time_calls() < 0.5
+        assert await place.finish(long) == [3]
+
+    simulated()(scenario)()
+
+
 @simulated()
 async def test_survivors_count_towards_concurrency_and_outlast_their_lease(teams: Teams) -> None:
     """The connection is lost twice, which is no lost worker."""
