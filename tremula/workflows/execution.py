@@ -162,7 +162,10 @@ class Execution:
         """Check whether a branch's cleanup continues when a sibling's exception cancels the branch.
 
         A wait after an ordinary failure does not, because it may be a fallback that never ends.
+        A call to a hook even outlasts the function's timeouts, because it has one of its own.
         """
+        if call.kind == "call":
+            return True
         handled = sys.exception()
         if handled is None or self._runtime.has_timeout():
             return False

@@ -72,7 +72,7 @@ class RunCallOptions(TypedDict, total=False):
     timeout: Duration | None
     """After this time the call raises `CallExpired`. The default is the maximum, 7 days."""
     cancellable: bool
-    """False leaves a cancellation of the run to the next call."""
+    """False leaves a cancellation of the run, or of the task, to the next call."""
     content_type: str | None
     """The media type of the payload."""
     headers: dict[str, str] | None

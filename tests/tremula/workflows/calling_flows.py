@@ -6,6 +6,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+import trio
+
 from tremula import (
     AsyncHookContext,
     BlockingRun,
@@ -192,3 +194,55 @@ def echo(context: HookContext, value: int | str) -> str:
 @workflow("q")
 def echoes(run: BlockingRun, value: Any) -> str:
     return run.call("echo", echo, value)
+
+
+@workflow("q", loop="asyncio")
+async def refunded(run: Run, shape: str) -> None:
+    """A task group cancels a branch during its refund."""
+
+    async def refund() -> None:
+        await run.call("refund", mark, 1, key=run.id, cancellable=shape != "finally")
+
+    async def undo() -> None:
+        if shape == "finally":
+            await refund()
+            return
+        try:
+            await run.call("debit", add, -1, key="nobody")
+        except Decline:
+            await (asyncio.gather(refund()) if shape == "gather" else refund())
+
+    async def fail() -> None:
+        async with asyncio.timeout(3600 if shape == "timer" else None):
+            await run.call("late", mark, 2, key=f"{run.id}/late", timeout="500ms")
+
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(undo())
+            tasks.create_task(fail())
+    await run.sleep("replay", "500ms")
+
+
+async def _refund_slowly(run: Run, seen: list[str]) -> None:
+    await run.call("refund", mark, 2, key=run.id, cancellable=False)
+    seen.append("refunded")
+    await run.sleep("after", "1h")
+
+
+@workflow("q", loop="asyncio")
+async def overdue_on_asyncio(run: Run) -> list[str]:
+    seen: list[str] = []
+    with suppress(TimeoutError):
+        async with asyncio.timeout(1):
+            await _refund_slowly(run, seen)
+    await run.sleep("replay", "500ms")
+    return seen
+
+
+@workflow("q", loop="trio")
+async def overdue_on_trio(run: Run) -> list[str]:
+    seen: list[str] = []
+    with trio.move_on_after(1):
+        await _refund_slowly(run, seen)
+    await run.sleep("replay", "500ms")
+    return seen

@@ -173,3 +173,16 @@ async def test_a_payload_keeps_its_type(cluster: Cluster, client: TrioClient) ->
     assert await handle.wait(timeout=LONG) == "'12'"
     await fails(await client.start_workflow(calling_flows.echoes, [12]), "list")
     assert len(cluster.events("hooks.group.called")) == 1
+
+
+@simulated
+async def test_a_cancelled_task_finishes_its_refund(cluster: Cluster, client: TrioClient) -> None:
+    """A task group cancels it, perhaps while a sibling's timeout is pending, or a timeout does."""
+    for shape in ("timer", "gather", "finally"):
+        await (await client.start_workflow(calling_flows.refunded, shape, id=shape)).wait(
+            timeout=LONG
+        )
+        assert await client.get(shape, int) == 1, shape
+    for flow in (calling_flows.overdue_on_asyncio, calling_flows.overdue_on_trio):
+        handle = await client.start_workflow(flow)
+        assert await handle.wait(timeout="10s") == ["refunded"]
