@@ -14,7 +14,7 @@ from itertools import dropwhile, takewhile
 from typing import Final
 
 from tremula.lazy_imports import trio
-from tremula.limits.workflows import ENTRIES_WAITING_MAX
+from tremula.limits.workflows import ENTRIES_WAITING_MAX, JOURNAL_ENTRIES_MAX
 from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.tasks.callables import errors_in
@@ -118,7 +118,8 @@ async def abort(journal: Journal, history: CallHistory, errors: list[BaseExcepti
 
     culprits = history.culprits(errors)
     compensation = history.compensation_for(culprits[0]) if culprits else None
-    names = [call.name for call in culprits][:ENTRIES_WAITING_MAX]
+    limit = JOURNAL_ENTRIES_MAX if journal.has_calls else ENTRIES_WAITING_MAX
+    names = [call.name for call in culprits][:limit]
     if names and journal.has_details:
         await attempt.send("workflow.abort", names, compensation is not None)
     elif names and compensation is None:

@@ -20,7 +20,7 @@ from cluster.core.machine.operations import is_text
 from cluster.features.workflows import details, journal, table
 from cluster.features.workflows.table import Fatal, RunRow, Task
 from tremula.limits.events import NAME_BYTES_MAX
-from tremula.limits.workflows import ENTRIES_WAITING_MAX
+from tremula.limits.workflows import ENTRIES_WAITING_MAX, JOURNAL_ENTRIES_MAX
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import COMPLETED, FAILED, READY, TIMER_PREFIX, WAITING
@@ -58,9 +58,10 @@ def abort(
 
     An empty list means that the function has ended because the run was cancelled.
     """
-    is_list = isinstance(names, list) and len(names) <= ENTRIES_WAITING_MAX
+    limit = _fatal_entries_max(apply)
+    is_list = isinstance(names, list) and len(names) <= limit
     if not (is_list and all(is_text(name, NAME_BYTES_MAX) for name in names)):
-        return malformed(f"workflow.abort: expected at most {ENTRIES_WAITING_MAX} names")
+        return malformed(f"workflow.abort: expected at most {limit} names")
     if not names:
         if not run.cancellation:
             return malformed("the run was not cancelled: raise GiveUp to end it")
@@ -77,6 +78,11 @@ def abort(
         [(fatal, run.id, run.restarts, name, FAILED) for name in names],
     )
     return True
+
+
+def _fatal_entries_max(apply: ApplyContext) -> int:
+    """A failure also ends the calls that have not started, so any entry can be fatal."""
+    return JOURNAL_ENTRIES_MAX if apply.version >= details.CALLS_SINCE else ENTRIES_WAITING_MAX
 
 
 def force(apply: ApplyContext, run_id: int) -> None:
@@ -126,7 +132,7 @@ def _fatal_entries(apply: ApplyContext, run: RunRow) -> list[table.EntryRow]:
     rows = apply.execute(
         "SELECT * FROM workflow_entries WHERE run = ? AND number >= ? AND is_fatal"
         " ORDER BY number LIMIT ?",
-        (run.id, run.first_number, ENTRIES_WAITING_MAX),
+        (run.id, run.first_number, _fatal_entries_max(apply)),
     ).fetchall()
     if apply.version >= details.TIMERS_SINCE:
         rows += apply.execute(_FATAL_TIMERS, (run.id, run.first_number)).fetchall()

@@ -246,3 +246,10 @@ async def overdue_on_trio(run: Run) -> list[str]:
         await _refund_slowly(run, seen)
     await run.sleep("replay", "500ms")
     return seen
+
+
+@workflow("q", loop="asyncio")
+async def collection(run: Run, count: int) -> None:
+    """The first call can be declined while the others wait for their hook."""
+    others = (run.call(f"mark {n}", mark, 0, key=f"marked/{n}") for n in range(count))
+    await asyncio.gather(run.call("debit", add, -1, key="ann"), *others)

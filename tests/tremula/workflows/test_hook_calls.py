@@ -19,6 +19,7 @@ from tests.tremula.workflows.calling_flows import (
 )
 from tests.tremula.workflows.workers import LONG, fails, states
 from tremula import TrioClient
+from tremula.limits.workflows import ENTRIES_WAITING_MAX
 
 pytestmark = pytest.mark.slow
 
@@ -186,3 +187,17 @@ async def test_a_cancelled_task_finishes_its_refund(cluster: Cluster, client: Tr
     for flow in (calling_flows.overdue_on_asyncio, calling_flows.overdue_on_trio):
         handle = await client.start_workflow(flow)
         assert await handle.wait(timeout="10s") == ["refunded"]
+
+
+@simulated
+async def test_a_retry_repeats_every_withdrawn_call(cluster: Cluster, client: TrioClient) -> None:
+    """There are more of them than can wait at a time."""
+    await client.call("mark", 0, key="first")
+    await client.hooks.disable("mark")
+    handle = await client.start_workflow(calling_flows.collection, ENTRIES_WAITING_MAX)
+    await fails(handle, "Decline")
+    await client.put("ann", 1)
+    await client.hooks.enable("mark")
+    await handle.retry()
+    await handle.wait(timeout=LONG)
+    assert await client.count(prefix="marked/") == ENTRIES_WAITING_MAX

@@ -17,7 +17,7 @@ from tests.cluster.features.workflows.journal_state import drain, select
 from tests.cluster.features.workflows.run_worker import Worker
 from tests.harness.entries import Driver
 from tremula.jobs.options import EVENT_HEADER
-from tremula.limits.workflows import CHILDREN_STARTED_MAX, WORKFLOW_SLICE_MAX
+from tremula.limits.workflows import CHILDREN_STARTED_MAX, ENTRIES_WAITING_MAX, WORKFLOW_SLICE_MAX
 
 
 def complete_child(driver: Driver, result: str) -> int:
@@ -126,6 +126,14 @@ def test_a_gap_in_the_log_fails_the_wait_until_a_retry() -> None:
     driver.do("job.retry", "q", [run.id])
     run.claim()
     assert run.wait("paid", "k")[1] == "waiting"
+
+
+@pytest.mark.parametrize("version", [14, 15])
+def test_more_entries_can_be_fatal_since_version_15(version: int) -> None:
+    """Older entries keep their limit."""
+    run = Worker(Driver(version=version))
+    result = run.do("abort", ["step"] * (ENTRIES_WAITING_MAX + 1), False)
+    assert (result is True) == (version == 15)
 
 
 @pytest.mark.parametrize("end", [("job.cancel", "q", [1], 0), ("queue.remove", "q")])
