@@ -238,6 +238,10 @@ async def calls_of_runs(run: Run, blocking: BlockingRun) -> None:
     assert_type(await run.call("c", touch), None)
     assert_type(blocking.call("d", balance), int | None)
     await run.call("e", withdraw, "five")  # type: ignore[arg-type]
+    await run.call("f", withdraw, key="a")  # type: ignore[arg-type]
+    await run.call("g", touch, 5)  # type: ignore[arg-type]
+    blocking.call("h", withdraw, key="a")  # type: ignore[arg-type]
+    blocking.call("i", balance, 5)  # type: ignore[arg-type]
 
 
 async def contexts_of_runs(run: Run, blocking: BlockingRun) -> None:

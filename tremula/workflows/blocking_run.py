@@ -12,7 +12,7 @@ from tremula.jobs.options import JobOptions
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.tasks.coroutines import finish
 from tremula.workflows.pending import Pending
-from tremula.workflows.run import Hook, Run
+from tremula.workflows.run import Run
 from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 from tremula.workflows.types import RunCallOptions, StepFailed, StepOptions, WithEffects
 
@@ -102,34 +102,54 @@ class BlockingRun:
     def call(
         self,
         name: str,
-        hook: Hook[Input, Effects | Awaitable[Effects | None] | None],
-        payload: Input = ...,
+        hook: Callable[[Any, Input], Effects | Awaitable[Effects | None] | None],
+        payload: Input,
         **options: Unpack[RunCallOptions],
     ) -> None: ...
     @overload
     def call(
         self,
         name: str,
-        hook: Hook[Input, WithEffects[T] | Awaitable[WithEffects[T]]],
-        payload: Input = ...,
+        hook: Callable[[Any], Effects | Awaitable[Effects | None] | None],
+        **options: Unpack[RunCallOptions],
+    ) -> None: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Callable[[Any, Input], WithEffects[T] | Awaitable[WithEffects[T]]],
+        payload: Input,
         **options: Unpack[RunCallOptions],
     ) -> T: ...
     @overload
     def call(
         self,
         name: str,
-        hook: Hook[Input, Awaitable[T]],
-        payload: Input = ...,
+        hook: Callable[[Any], WithEffects[T] | Awaitable[WithEffects[T]]],
         **options: Unpack[RunCallOptions],
     ) -> T: ...
     @overload
     def call(
         self,
         name: str,
-        hook: Hook[Input, T],
-        payload: Input = ...,
+        hook: Callable[[Any, Input], Awaitable[T]],
+        payload: Input,
         **options: Unpack[RunCallOptions],
     ) -> T: ...
+    @overload
+    def call(
+        self, name: str, hook: Callable[[Any], Awaitable[T]], **options: Unpack[RunCallOptions]
+    ) -> T: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Callable[[Any, Input], T],
+        payload: Input,
+        **options: Unpack[RunCallOptions],
+    ) -> T: ...
+    @overload
+    def call(self, name: str, hook: Callable[[Any], T], **options: Unpack[RunCallOptions]) -> T: ...
     def call(
         self,
         name: str,

@@ -46,7 +46,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 Input = TypeVar("Input")
 Arguments = TypeVarTuple("Arguments")
-Hook = Callable[[Any, Input], T] | Callable[[Any], T]
 
 
 def _checked(method: F) -> F:
@@ -139,33 +138,55 @@ class Run:
     def call(
         self,
         name: str,
-        hook: Hook[Input, Effects | Awaitable[Effects | None] | None],
-        payload: Input = ...,
+        hook: Callable[[Any, Input], Effects | Awaitable[Effects | None] | None],
+        payload: Input,
         **options: Unpack[RunCallOptions],
     ) -> Pending[None]: ...
     @overload
     def call(
         self,
         name: str,
-        hook: Hook[Input, WithEffects[T] | Awaitable[WithEffects[T]]],
-        payload: Input = ...,
+        hook: Callable[[Any], Effects | Awaitable[Effects | None] | None],
+        **options: Unpack[RunCallOptions],
+    ) -> Pending[None]: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Callable[[Any, Input], WithEffects[T] | Awaitable[WithEffects[T]]],
+        payload: Input,
         **options: Unpack[RunCallOptions],
     ) -> Pending[T]: ...
     @overload
     def call(
         self,
         name: str,
-        hook: Hook[Input, Awaitable[T]],
-        payload: Input = ...,
+        hook: Callable[[Any], WithEffects[T] | Awaitable[WithEffects[T]]],
         **options: Unpack[RunCallOptions],
     ) -> Pending[T]: ...
     @overload
     def call(
         self,
         name: str,
-        hook: Hook[Input, T],
-        payload: Input = ...,
+        hook: Callable[[Any, Input], Awaitable[T]],
+        payload: Input,
         **options: Unpack[RunCallOptions],
+    ) -> Pending[T]: ...
+    @overload
+    def call(
+        self, name: str, hook: Callable[[Any], Awaitable[T]], **options: Unpack[RunCallOptions]
+    ) -> Pending[T]: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Callable[[Any, Input], T],
+        payload: Input,
+        **options: Unpack[RunCallOptions],
+    ) -> Pending[T]: ...
+    @overload
+    def call(
+        self, name: str, hook: Callable[[Any], T], **options: Unpack[RunCallOptions]
     ) -> Pending[T]: ...
     @_checked
     def call(
