@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from inspect import isawaitable
 from typing import NoReturn
 
@@ -71,6 +71,10 @@ class HandlerHost:
         policy: HostPolicy,
     ) -> None:
         self.loop = VirtualLoop(run, machine.name)
+        # Workflows identify their worker by its clients, so all attempts get the same object.
+        self._with_asyncio: Callable[..., HandlerClients] = cache(
+            partial(HandlerClients, loop=self.loop)
+        )
         self._run = run
         self._machine = machine
         self._load = load
@@ -164,7 +168,7 @@ class HandlerHost:
     def _begin_attempt(self, context: HookContext) -> ExitStack:
         """Return the block whose end is recorded as the attempt's outcome."""
         if context.clients is not None:  # in place, because the job runtime refers to the context
-            object.__setattr__(context, "clients", HandlerClients(context.clients, self.loop))
+            object.__setattr__(context, "clients", self._with_asyncio(context.clients))
         return self._attempts.recording(context, self._machine)
 
     async def _await(self, function: Function, call: Callable[[], object]) -> object:

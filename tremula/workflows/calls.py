@@ -56,6 +56,9 @@ class JournaledCall(ABC):
     async def start(self) -> None:
         """Do the next part of the call's work, and record it."""
 
+    def on_suspended(self) -> None:  # noqa: B027 (most calls need nothing)
+        """Note that the run is suspended while this call waits."""
+
     async def record_cancellation(self) -> None:
         """Record the call in a cancelled run, where the cluster does not carry it out."""
         await self.start()

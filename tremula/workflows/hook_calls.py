@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from base64 import b64decode
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final
 
 from tremula.effects import Effect, publish
@@ -23,6 +24,7 @@ from tremula.workflows import fingerprints
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.entries import FAILED, WAITING, ReplayEntry
 from tremula.workflows.journal import Journal
+from tremula.workflows.slow_hooks import SlowHooks
 from tremula.workflows.types import RunCallOptions, StepFailed
 
 HOLD_S: Final = 0.25  # how long a run stays in memory for an outcome, which saves a replay
@@ -62,6 +64,7 @@ class HookCall(JournaledCall):
         payload: object,
         timeout_ms: int | None,
         options: RunCallOptions,
+        slow_hooks: SlowHooks,
     ) -> None:
         """Raises TypeError or ValueError."""
         known = RunCallOptions.__optional_keys__
@@ -69,6 +72,8 @@ class HookCall(JournaledCall):
             raise TypeError(f'there is no option "{min(unknown)}", only {", ".join(sorted(known))}')
         if timeout_ms is not None and not 0 < timeout_ms <= REPLY_MS_MAX:
             raise ValueError("the timeout must be from 1 ms to 7 days")
+        self._hook = hook
+        self._slow_hooks = slow_hooks
         topic = options.get("topic")
         self._result_type: Any = Any
         body, content_type = payload, options.get("content_type")
@@ -96,15 +101,22 @@ class HookCall(JournaledCall):
             raise self.attempt.postpone("run.call needs the upgrade to 0.8 to be confirmed")
         units = self.attempt.units([] if self.is_abandoned else [self._effect])
         entry = await self.record("workflow.call", units, self.name)
-        self.hold_until = self.attempt.runtime.now() + HOLD_S
+        if self._hook not in self._slow_hooks:
+            self.hold_until = self.attempt.runtime.now() + HOLD_S
         if entry.state != WAITING:
             await self.journal.reload(self.name)
+
+    def on_suspended(self) -> None:
+        if self.hold_until > -inf:
+            self._slow_hooks.add(self._hook)
 
     async def result(self, entry: ReplayEntry) -> Any:
         if entry.call is None:
             reason = f'the outcome of "{self.name}" needs the grant topics.call for its topic'
             raise self.attempt.give_up(reason)
         status = entry.call["status"]
+        if _is_new_quick_response(entry, status):
+            self._slow_hooks.discard(self._hook)
         error = entry.error or ""
         if entry.state == FAILED and status != calls.DECLINED:
             failure = CallExpired if status == calls.EXPIRED else CallFailed
@@ -120,3 +132,10 @@ class HookCall(JournaledCall):
             return decode_result(entry.result.encode(), self._result_type)
         except Exception as mismatch:  # the function must not take it for a failure of the hook
             raise self.attempt.give_up(f'"{self.name}": {mismatch}') from None
+
+
+def _is_new_quick_response(entry: ReplayEntry, status: str) -> bool:
+    """Check whether a hook has responded within HOLD_S, and no earlier attempt has seen that."""
+    if entry.position is not None or status not in (calls.RETURNED, calls.DECLINED):
+        return False
+    return entry.ended_ms is not None and entry.ended_ms - entry.started_ms < HOLD_S * 1000

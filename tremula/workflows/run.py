@@ -28,6 +28,7 @@ from tremula.workflows.execution import Execution
 from tremula.workflows.hook_calls import HookCall
 from tremula.workflows.journal import Journal
 from tremula.workflows.pending import Pending
+from tremula.workflows.slow_hooks import slow_hooks_of
 from tremula.workflows.starting import encode_input, start_child, start_item
 from tremula.workflows.steps import ClockCall, StepCall
 from tremula.workflows.targets import Definition, TargetWithoutInput, TypedTarget, UntypedTarget
@@ -203,7 +204,9 @@ class Run:
         """
         timeout = options.get("timeout")
         timeout_ms = None if timeout is None else _ms(timeout)
-        call = HookCall(self._journal, self._names.assign(name), hook, payload, timeout_ms, options)
+        name = self._names.assign(name)
+        slow_hooks = slow_hooks_of(self.context)
+        call = HookCall(self._journal, name, hook, payload, timeout_ms, options, slow_hooks)
         return self._execution.submit(call)
 
     @_checked

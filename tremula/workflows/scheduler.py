@@ -10,7 +10,7 @@ background, whose response only makes the next poll happen sooner.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import outcome
@@ -130,8 +130,10 @@ class Scheduler:
         await self._journal.send_notes(with_receipts=True)
         return self._attempt.stop(Snooze())
 
-    async def _suspend(self, waiting: Iterable[JournaledCall]) -> Suspended:
+    async def _suspend(self, waiting: list[JournaledCall]) -> Suspended:
         journal = self._journal
+        for call in waiting:
+            call.on_suspended()
         if journal.replay.unreached:
             wanted = {on for call in waiting if isinstance(call, WaitCall) for on in call.sources}
             await deploys.release_signals(journal, journal.replay.unreached, wanted)

@@ -253,3 +253,8 @@ async def collection(run: Run, count: int) -> None:
     """The first call can be declined while the others wait for their hook."""
     others = (run.call(f"mark {n}", mark, 0, key=f"marked/{n}") for n in range(count))
     await asyncio.gather(run.call("debit", add, -1, key="ann"), *others)
+
+
+@workflow("single", concurrency=1, loop="asyncio")
+async def deposit(run: Run) -> None:
+    await run.call("deposit", mark, 0.05, key=run.id)

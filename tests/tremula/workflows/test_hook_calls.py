@@ -20,6 +20,7 @@ from tests.tremula.workflows.calling_flows import (
 from tests.tremula.workflows.workers import LONG, fails, states
 from tremula import TrioClient
 from tremula.limits.workflows import ENTRIES_WAITING_MAX
+from tremula.workflows.hook_calls import HOLD_S
 
 pytestmark = pytest.mark.slow
 
@@ -201,3 +202,22 @@ async def test_a_retry_repeats_every_withdrawn_call(cluster: Cluster, client: Tr
     await handle.retry()
     await handle.wait(timeout=LONG)
     assert await client.count(prefix="marked/") == ENTRIES_WAITING_MAX
+
+
+@simulated
+async def test_the_callers_of_a_slow_hook_free_their_slot(
+    cluster: Cluster, client: TrioClient
+) -> None:
+    """Only the first waits in memory. Once the hook is quick again, a call needs no replay."""
+    await client.call("mark", 0, key="first")
+    await client.hooks.disable("mark")
+    handles = [await client.start_workflow(calling_flows.deposit) for _ in range(6)]
+    await cluster.sleep(3 * HOLD_S)
+    assert (await handles[-1].timeline())["is_waiting"]
+    await client.hooks.enable("mark")
+    for handle in handles:
+        await handle.wait(timeout=LONG)
+    for attempts in (2, 1):
+        before = len(cluster.attempts("deposit"))
+        await (await client.start_workflow(calling_flows.deposit)).wait(timeout=LONG)
+        assert len(cluster.attempts("deposit")) - before == attempts
