@@ -24,13 +24,13 @@ from cluster.features.handlers.calls import EndedCalls
 from hooks.replicated import callable_hooks
 from pubsub.group_state import call_table
 from tremula.errors import NoLeader
+from tremula.events.topics import validate_topic
 from tremula.runtime.tasks.callback_result import Done
 from tremula.values.rejection import Rejection
 
 HOLD_MS: Final = 50
 """The response to a call waits this long for the outcome, which saves a second request. It is short
 because the call meanwhile occupies its client's window of writes."""
-_WILDCARDS: Final = frozenset("*>")
 _TICK_S: Final = 0.025
 _OPERATOR: Final = "operator@"  # one token, which has another name on each node
 _UNKNOWN: Final = Rejection("unknown_call", "the outcome of this call is no longer stored")
@@ -47,7 +47,7 @@ def resolve_topic(
         # [topic, key, payload, content_type, headers, handler, timeout_ms]
         case [None, _, _, _, _, str(handler), _]:
             definition = callable_hooks.find(connection, handler, None)
-            if definition is None or not _WILDCARDS.isdisjoint(definition.pattern.text):
+            if definition is None or validate_topic(definition.pattern.text):
                 return False
             args[0] = definition.pattern.text
     return True

@@ -9,6 +9,7 @@ import pytest
 from simulation.testing import Cluster, SimulatedCluster
 from tests.cluster.features.handlers.calls.desk import batched, picky
 from tremula import Effect, HookContext, HookGroup, hook, increment, publish, publish_later, send
+from tremula.errors import Rejected
 from tremula.testing import FakeCluster
 
 bank = HookGroup("bank")
@@ -137,5 +138,17 @@ def test_a_payload_arrives_at_once_later_or_by_timer() -> None:
                 await cluster.sleep(1.5)
                 entries = [await client.get(key) for key in ("now", "later", "timer")]
                 assert {each.key: each.value for each in entries if each} == expected
+
+    SimulatedCluster(1).run(scenario, hooks=[bank], nodes=1)
+
+
+@pytest.mark.slow
+def test_a_call_to_a_group_by_name_needs_a_topic() -> None:
+    """Its functions have several, even without a wildcard."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            with pytest.raises(Rejected, match="no single topic"):
+                await client.call("bank")
 
     SimulatedCluster(1).run(scenario, hooks=[bank], nodes=1)
