@@ -3,12 +3,13 @@
 A run replays its journal, in which each step or wait has an entry under its name. After a deploy,
 the code may have calls without an entry, and the journal may have entries that no call has reached
 (`replay.unreached`). `look_ahead` is a dry run that checks whether the code will still reach one.
-This module handles four cases:
+This module handles five cases:
 
 - `run.patched` tells the code whether the run had passed that point before the deploy.
 - A new wait takes over the entry of a removed wait for the same event or signal.
 - A timeout that release 0.4 did not record happens again.
 - A removed wait gives back its signal, so that another wait can receive it.
+- A removed call to a hook is withdrawn, or reported if the hook was first.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import Final
 
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.entries import CANCELLED, COMPLETED, READY, TIMED_OUT, WAITING, ReplayEntry
@@ -24,6 +26,11 @@ from tremula.workflows.replay import INTERRUPTION_MARGIN_S, PATCH_PREFIX
 from tremula.workflows.runtimes.base import LoopRuntime
 from tremula.workflows.types import LookAhead, On
 from tremula.workflows.waits import WaitCall, sources_of, withdraw
+
+_UNSEEN_COMMIT: Final = (
+    "the hook has committed, but the code no longer makes this call, so the function never got its"
+    " result. Keep a call's name while runs wait for it, or guard the change with run.patched"
+)
 
 
 class PatchCall(JournaledCall):
@@ -121,3 +128,21 @@ async def release_signals(journal: Journal, names: Iterable[str], wanted: set[On
         may_hold_one = signals and entry.state in (WAITING, COMPLETED)
         if may_hold_one and not journal.replay.was_received(entry):
             await withdraw(journal, name)
+
+
+async def withdraw_unreached_calls(journal: Journal) -> None:
+    """Keep hooks from committing unseen. A call that the code reaches after all is sent again."""
+    for name in list(journal.replay.unreached):
+        entry = journal.entries[name]
+        if entry.kind == "call" and entry.state == WAITING:
+            await withdraw(journal, name)
+
+
+async def report_removed_calls(journal: Journal) -> None:
+    """Warn of the commits that the function has not seen, once it can make no further call."""
+    await withdraw_unreached_calls(journal)
+    for name in journal.replay.unreached:
+        entry = journal.entries[name]
+        has_committed = entry.kind == "call" and entry.state == COMPLETED
+        if has_committed and not journal.replay.was_received(entry):
+            journal.warn(name, _UNSEEN_COMMIT)

@@ -237,6 +237,7 @@ class Execution:
             await self.scheduler.interruptions.record()
             await self.scheduler.unwind_if_stuck()
             await deploys.release_signals(journal, journal.entries, wanted=None)
+            await deploys.report_removed_calls(journal)
             await journal.send_notes()
             units = self.attempt.units([submission])
             await self.attempt.send("workflow.restart", units, sources[-RESTART_SOURCES_MAX:])

@@ -27,7 +27,7 @@ from tremula.runtime.calls import results
 from tremula.runtime.tasks.callables import errors_in
 from tremula.values import typed_json, zoned_json
 from tremula.values.typed_json.shapes import without_python_names
-from tremula.workflows import dry_run, failures
+from tremula.workflows import deploys, dry_run, failures
 from tremula.workflows.attempt import RunAttempt
 from tremula.workflows.blocking_run import BlockingRun
 from tremula.workflows.execution import Execution
@@ -89,6 +89,8 @@ async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> 
         execution.scheduler.interruptions.forget_unstarted()
         await execution.scheduler.interruptions.record()
         await execution.scheduler.unwind_if_stuck()
+        if not errors:
+            await deploys.report_removed_calls(journal)
         await journal.send_notes(with_receipts=bool(errors))
         if errors:
             await failures.abort(journal, execution.history, errors)

@@ -137,5 +137,6 @@ class Scheduler:
         if journal.replay.unreached:
             wanted = {on for call in waiting if isinstance(call, WaitCall) for on in call.sources}
             await deploys.release_signals(journal, journal.replay.unreached, wanted)
+            await deploys.withdraw_unreached_calls(journal)
         await journal.send_notes(with_receipts=True)
         return self._attempt.suspend()

@@ -258,3 +258,9 @@ async def collection(run: Run, count: int) -> None:
 @workflow("single", concurrency=1, loop="asyncio")
 async def deposit(run: Run) -> None:
     await run.call("deposit", mark, 0.05, key=run.id)
+
+
+@workflow("q", loop="asyncio")
+async def renamed(run: Run) -> None:
+    """The name of its call is in a key, so a write acts like a deploy."""
+    await run.call(await run.context.client.get("name", str) or "old", add, 1, key=run.id)

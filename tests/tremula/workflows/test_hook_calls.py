@@ -221,3 +221,21 @@ async def test_the_callers_of_a_slow_hook_free_their_slot(
         before = len(cluster.attempts("deposit"))
         await (await client.start_workflow(calling_flows.deposit)).wait(timeout=LONG)
         assert len(cluster.attempts("deposit")) - before == attempts
+
+
+@simulated
+async def test_a_deploy_renames_a_waiting_call(cluster: Cluster, client: TrioClient) -> None:
+    """The old call is withdrawn if the run resumes first, and otherwise gets a warning."""
+    await client.call("add", 1, key="first")
+    await client.hooks.disable("add")
+    resumed = await client.start_workflow(calling_flows.renamed, id="resumed")
+    late = await client.start_workflow(calling_flows.renamed, id="late")
+    await cluster.sleep("1s")
+    await client.put("name", "new")
+    await resumed.retry()
+    await cluster.sleep("1s")
+    await client.hooks.enable("add")
+    for name, handle, commits in (("resumed", resumed, 1), ("late", late, 2)):
+        await handle.wait(timeout=LONG)
+        assert await client.get(name, int) == commits
+        assert ("no longer makes" in repr(await handle.timeline())) == (commits == 2)
