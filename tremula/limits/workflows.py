@@ -24,3 +24,4 @@ RUN_WATCH_PENDING_MAX: Final = 128  # open requests of a connection, above which
 UNKNOWN_HANDLER_MS: Final = 30_000  # how long `run.call` waits for its hook to be registered
 CALL_RETRY_MS: Final = 1_000  # how often it tries meanwhile, or while too many calls are stored
 CALLS_WAITING_MAX: Final = 128  # of one run to hooks; further ones are sent when those end
+CALLS_RESERVED_FOR_CLEANUP: Final = 16  # of those, so that a slow hook cannot delay a refund

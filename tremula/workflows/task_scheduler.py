@@ -29,7 +29,7 @@ from typing import Any, Final
 
 import outcome
 
-from tremula.limits.workflows import CALLS_WAITING_MAX
+from tremula.limits.workflows import CALLS_RESERVED_FOR_CLEANUP, CALLS_WAITING_MAX
 from tremula.runtime.api.exceptions import Snooze
 from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import JournaledCall
@@ -392,8 +392,14 @@ class TaskScheduler(Scheduler):
         """Leave out the calls to hooks that must wait for others to end, or the run would fail."""
         started = [*self._calls[CallStage.WAITING], *self._calls[CallStage.BUSY]] if new else []
         free = CALLS_WAITING_MAX - sum(call.kind == "call" for call in started)
-        excess = set([call for call in new if call.kind == "call"][max(0, free) :])
-        return [call for call in new if call not in excess]
+        allowed = []
+        for call in new:
+            if call.kind != "call":
+                allowed.append(call)
+            elif free > (0 if call.is_cleanup else CALLS_RESERVED_FOR_CLEANUP):
+                allowed.append(call)
+                free -= 1
+        return allowed
 
     async def _abandon(self, abandoned: list[HookCall]) -> bool:
         """Let calls to hooks record that they fail. Return False if they are all doing so."""

@@ -264,3 +264,14 @@ async def deposit(run: Run) -> None:
 async def renamed(run: Run) -> None:
     """The name of its call is in a key, so a write acts like a deploy."""
     await run.call(await run.context.client.get("name", str) or "old", add, 1, key=run.id)
+
+
+@workflow("q", loop="asyncio")
+async def crowded(run: Run, count: int) -> None:
+    """One branch has to compensate while the others wait for their hook."""
+
+    async def undo() -> None:
+        await run.sleep("later", "500ms")
+        await run.call("refund", add, 1, key="ann", cancellable=False)
+
+    await asyncio.gather(undo(), *(run.call(f"mark {n}", mark, 0) for n in range(count)))

@@ -19,7 +19,7 @@ from tests.tremula.workflows.calling_flows import (
 )
 from tests.tremula.workflows.workers import LONG, fails, states
 from tremula import TrioClient
-from tremula.limits.workflows import ENTRIES_WAITING_MAX
+from tremula.limits.workflows import CALLS_WAITING_MAX, ENTRIES_WAITING_MAX
 from tremula.workflows.hook_calls import HOLD_S
 
 pytestmark = pytest.mark.slow
@@ -239,3 +239,13 @@ async def test_a_deploy_renames_a_waiting_call(cluster: Cluster, client: TrioCli
         await handle.wait(timeout=LONG)
         assert await client.get(name, int) == commits
         assert ("no longer makes" in repr(await handle.timeline())) == (commits == 2)
+
+
+@simulated
+async def test_a_refund_passes_the_waiting_calls(cluster: Cluster, client: TrioClient) -> None:
+    """They are at the run's limit, and their hook is disabled."""
+    await client.call("mark", 0, key="first")
+    await client.hooks.disable("mark")
+    await client.start_workflow(calling_flows.crowded, CALLS_WAITING_MAX)
+    await cluster.sleep("3s")
+    assert await client.get("ann", int) == 1
