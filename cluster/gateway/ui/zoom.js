@@ -47,7 +47,7 @@ export class Zoom {
     const pixels = (name) => parseFloat(getComputedStyle(frame)[name]);
     const before = this.#space;
     this.#space = {
-      width: frame.offsetWidth - 2 * pixels("paddingLeft") - 1, // offsetWidth is rounded
+      width: frame.clientWidth - 2 * pixels("paddingLeft") - 1, // clientWidth is rounded
       height: pixels("maxHeight") - 2 * pixels("paddingTop"),
       rowGap: pixels("rowGap"),
       columnGap: pixels("columnGap"),

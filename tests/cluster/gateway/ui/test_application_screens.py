@@ -55,6 +55,27 @@ def report(context, change):
     pass
 """
 BOXES = "[...document.querySelectorAll('.map a')]"
+# Fit two diagrams into a frame that overflows. They share a row only if it has no scrollbar.
+OVERFLOW_AFTER_FIT = """import("./zoom.js").then(({ Zoom }) => {
+  const frame = Object.assign(document.createElement("div"), { className: "map" });
+  document.body.prepend(frame);
+  const draw = (diagrams) => frame.replaceChildren(...diagrams.map(({ properties }) => {
+    const svg = document.createElementNS("http://www.w3.org/2000/svg", "svg");
+    for (const name of ["width", "height"]) svg.setAttribute(name, properties[name]);
+    return svg;
+  }));
+  const { paddingLeft, columnGap, maxHeight } = getComputedStyle(frame);
+  const free = frame.offsetWidth - 2 * parseFloat(paddingLeft) - parseFloat(columnGap);
+  const properties = { width: free / 2 - 2, height: 0.7 * parseFloat(maxHeight) };
+  const diagram = { properties, children: [] };
+  draw([diagram, diagram, diagram]);
+  const zoom = new Zoom();
+  zoom.measure();
+  draw(zoom.frame([diagram, diagram]).children);
+  const found = [frame.offsetWidth > frame.clientWidth, frame.scrollHeight - frame.clientHeight];
+  frame.remove();
+  return found;
+})"""
 
 
 @pytest.fixture
@@ -103,6 +124,9 @@ def check_zoom(page: Page) -> None:
     page.click("Fit")
     page.set_viewport(max(WIDTHS))
     page.wait_for("100%")
+    page.call("Emulation.setScrollbarsHidden", hidden=False)
+    assert page.evaluate(OVERFLOW_AFTER_FIT) == [True, 0]
+    page.call("Emulation.setScrollbarsHidden", hidden=True)
 
 
 def check_map(shop: Dashboard) -> None:
