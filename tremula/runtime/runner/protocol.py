@@ -92,6 +92,16 @@ class AttemptRequest(NamedTuple):
     move: Sequence[Any] | None = None  # the endpoints that its worker has last left and reached
 
 
+class LoopActivity(ctypes.Structure):
+    """The part of the `Board` that shows whether one event loop is blocked."""
+
+    _fields_ = (
+        ("steps", ctypes.c_int64),  # how often an attempt has got the loop
+        ("is_occupied", ctypes.c_int64),  # by such a step
+        ("is_awaited", ctypes.c_int64),  # by an attempt that has yet to begin
+    )
+
+
 class Board(ctypes.Structure):
     """Numbers in shared memory, for what cannot wait until a busy runner uses its socket."""
 
@@ -100,13 +110,17 @@ class Board(ctypes.Structure):
         ("stopped", ctypes.c_int64),  # that of the last STOP_SIGNAL
         ("overdue", ctypes.c_int64),  # the same, if it was for a timeout
         ("on_loop", ctypes.c_int64),  # the attempt that occupies its event loop now, or 0
-        ("awaits_loop", ctypes.c_int64),  # whether an attempt waits for its first turn on one
-        ("steps", ctypes.c_int64),  # how often an attempt has got an event loop
+        ("asyncio", LoopActivity),
+        ("trio", LoopActivity),
         ("begun", ctypes.c_int64),  # the last attempt that was about to begin
         ("was_quick", ctypes.c_int64),  # whether the last job was sync, and ended within QUICK_S
         ("stops_read", ctypes.c_int64),  # how many STOP messages the runner has read
         ("is_tainted", ctypes.c_int64),  # nothing begins then; see `TaintedProcesses`
     )
+
+    def activity_of(self, loop: str) -> LoopActivity:
+        activity: LoopActivity = self.trio if loop == "trio" else self.asyncio
+        return activity
 
     @classmethod
     def open(cls, descriptor: int) -> Board:

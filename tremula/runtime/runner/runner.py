@@ -83,7 +83,7 @@ class _Runner:
         hooks = {each.hook for each in handlers if each.declaration and not each.isolation}
         self._order = OrderWatch() if len(hooks) > 1 else None
         self._running: dict[int, Running] = {}
-        self._unstarted: dict[Running, bool] = {}  # the thread that pops one runs or recalls it
+        self._unstarted: dict[Running, Loop] = {}  # the thread that pops one runs or recalls it
         self._variables = Context()  # as the start-up callbacks have left them
         self._exit: Sequence[Any] = ()  # the fields of EXIT
 
@@ -157,7 +157,8 @@ class _Runner:
     def _recall(self, hook: str) -> None:
         for running in self._unstarted.copy():
             is_chosen = running.request.handler == hook and running.request.queue is None
-            if is_chosen and running.began is None and self._unstarted.pop(running, False):
+            may_recall = is_chosen and running.began is None
+            if may_recall and self._unstarted.pop(running, None) is not None:
                 self._end(running, None)
 
     def _accept(self, call_id: int, fields: Sequence[Any], is_alone: bool, start_by: float) -> None:
@@ -240,8 +241,8 @@ class _Runner:
             task = partial(self._await, running, function, loop, returned, copy_context())
         if loop == "asyncio" and running.request.queue:
             track_asyncio_tasks()
-        self._unstarted[running] = True
-        self._board.awaits_loop = True
+        self._unstarted[running] = loop
+        self._board.activity_of(loop).is_awaited = True
         (loops.TRIO if loop == "trio" else loops.ASYNCIO).start(task)
         return None
 
@@ -254,8 +255,8 @@ class _Runner:
         variables: Context,
     ) -> None:
         """Await an attempt. On trio, the rest of its series needs no further tasks. Hot path."""
-        is_recalled = not self._unstarted.pop(running, False)
-        self._board.awaits_loop = bool(self._unstarted)
+        is_recalled = self._unstarted.pop(running, None) is None
+        self._board.activity_of(loop).is_awaited = loop in self._unstarted.values()
         if is_recalled:
             assert isinstance(attempt, Coroutine), "it comes from `call_async`"
             return attempt.close()

@@ -131,8 +131,10 @@ class Running:
         steps = self._cancellable(loop, attempt).__await__()
         step: Callable[[Any], Any] = steps.send
         value: Any = None
+        activity = self._board.activity_of(loop)
         while True:
-            self._board.steps += 1
+            activity.steps += 1
+            activity.is_occupied = True
             self._board.on_loop = self.id
             try:
                 trap = variables.run(step, value)
@@ -141,6 +143,7 @@ class Running:
                 return outcome
             finally:
                 self._board.on_loop = 0
+                activity.is_occupied = False
             try:
                 step, value = steps.send, (yield trap)
             except BaseException as error:

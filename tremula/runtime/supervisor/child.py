@@ -46,7 +46,7 @@ from tremula.runtime.processes import process_tree
 from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.processes.resources import memory_file, resident_bytes
 from tremula.runtime.runner import protocol
-from tremula.runtime.runner.protocol import Board
+from tremula.runtime.runner.protocol import Board, RouteKey
 from tremula.runtime.runner.signals import STOP_SIGNAL
 from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
 from tremula.runtime.supervisor.keeper import KeeperLink
@@ -332,21 +332,32 @@ class Child:
 
     # --- calls ---
 
-    @property
-    def loop_step(self) -> int | None:
-        """The number of the attempts' last step, while one occupies or awaits an event loop.
+    def loop_step(self, loop: str) -> int | None:
+        """Return the number of the last step on an event loop, if an attempt has or awaits it.
 
         Other code can block that loop too, such as a task that an attempt has started.
         """
-        board = self._board
-        return int(board.steps) if board.on_loop or board.awaits_loop else None
+        activity = self._board.activity_of(loop)
+        return int(activity.steps) if activity.is_occupied or activity.is_awaited else None
+
+    def hooks_on(self, loop: str) -> set[str]:
+        """Return the handlers that have a call on an event loop."""
+        plans = self.template.plan_by_route
+        return {
+            call.request.handler
+            for call in self.calls.values()
+            if (plan := plans.get(self._route_of(call))) and plan.loop == loop
+        }
 
     def is_async(self, call: SupervisedCall) -> bool:
+        return self._route_of(call) in self.template.async_routes
+
+    def _route_of(self, call: SupervisedCall) -> RouteKey:
         route = call.request.route
         if route in self.template.dispatch.groups:
             topic = call.request.deliveries[-1][1]
-            route = self.template.dispatch.route_of(route, topic)
-        return route in self.template.async_routes
+            return self.template.dispatch.route_of(route, topic)
+        return route
 
     def _begin(self, call: SupervisedCall) -> None:
         """Send a call to the runner, and start its timeout. Hot path."""

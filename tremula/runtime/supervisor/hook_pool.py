@@ -12,16 +12,16 @@ in smaller groups after each crash, until the culprit is alone and can be failed
 `Pool` has the lists of processes: `_general` for ordinary calls, and `_isolated` for suspects.
 """
 
+from functools import cached_property
 from typing import Final
-
-import trio
 
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.processes.resources import resident_bytes
 from tremula.runtime.runner.protocol import RECALL
-from tremula.runtime.supervisor.call import BLOCKED_LOOP_S, SupervisedCall
+from tremula.runtime.supervisor.call import SupervisedCall
 from tremula.runtime.supervisor.child import Child, Fate
+from tremula.runtime.supervisor.loop_watch import LoopWatch
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
 
@@ -41,9 +41,10 @@ class HookPool(Pool):
     _blocker: Child | None = None  # a tainted process beside which no successor has started
     _evicted: Child | None = None  # the last one that was killed to make way for its successor
     _reported: Child | None = None  # the last one whose shut-down callbacks the log has named
-    _step: int | None = None  # see `Child.loop_step`
-    _step_seen_at = 0.0
-    _blocked: frozenset[str] = frozenset()  # the hooks that have waited for that step
+
+    @cached_property
+    def _loops(self) -> tuple[LoopWatch, ...]:
+        return LoopWatch("asyncio"), LoopWatch("trio")
 
     @property
     def main(self) -> Child | None:
@@ -66,7 +67,8 @@ class HookPool(Pool):
         main = self.main
         if main is None:
             return self._has_had_process or not self.can_start
-        return main.is_ending or not main.is_ready or hook in self._blocked
+        is_blocked = any(hook in each.blocked_hooks for each in self._loops)
+        return main.is_ending or not main.is_ready or is_blocked
 
     def recall(self, hook: str) -> None:
         """End a hook's calls that wait for a process or an event loop, without an outcome."""
@@ -76,19 +78,9 @@ class HookPool(Pool):
         for call in (*self._waiting, *unsent):
             if call.request.handler == hook and call.job_id is None:
                 self.stop(call, 0.0)
-        if self.main is not None and self.main.loop_step is not None:
-            self.main.send(RECALL, hook)
-
-    def _watch_loop(self) -> None:
-        main, now = self.main, trio.current_time()
-        step = main.loop_step if main else None
-        if main is None or step is None or step != self._step:
-            self._step = step
-            self._step_seen_at = now
-            self._blocked = frozenset()
-        elif now >= self._step_seen_at + BLOCKED_LOOP_S:
-            waiting = filter(main.is_async, main.calls.values())
-            self._blocked |= {call.request.handler for call in waiting}
+        main = self.main
+        if main is not None and any(each.is_in_use(main) for each in self._loops):
+            main.send(RECALL, hook)
 
     def _retire_if_tainted(self, child: Child) -> None:
         self._awaits_successor = self.is_replacing
@@ -184,8 +176,9 @@ class HookPool(Pool):
             self._report_long_wait()
             self._evict_obstacle()
         self._check_memory()
-        self._watch_loop()
-        return super()._tend() or is_missing or bool(self._blocked)
+        for each in self._loops:
+            each.check(self.main)
+        return super()._tend() or is_missing or any(each.blocked_hooks for each in self._loops)
 
     def _report_long_wait(self) -> None:
         child = self._obstacle()

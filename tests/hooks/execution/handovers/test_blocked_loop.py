@@ -54,12 +54,17 @@ def test_a_blocked_copy_keeps_only_the_key_that_blocks_it(local_cluster: LocalCl
 
 
 APP = """
-import asyncio, os, time
+import asyncio, os, time, trio
 from tremula import hook
 
 @hook("supervised", name="supervised", timeout="30s", loop="asyncio")
 async def serve(context):
     await {call}
+
+@hook("busy", name="busy", timeout="30s", loop="trio")
+async def keep_other_loop_busy(context):
+    while not os.path.exists("continue"):
+        await trio.sleep(0.05)  # sleep: polls for the test's file
 
 async def work(context):
     with open("keys", "a") as keys:
@@ -81,6 +86,8 @@ def test_so_does_a_supervised_worker(
         for _ in range(2):
             worker = WorkerProcess(local_cluster.endpoint, tmp_path, *SUPERVISED, "app")
             stack.enter_context(worker).wait_for(HOOKS_READY)
+        for number in range(8):
+            client.publish("busy", b"", key=str(number))
         blocking = client.publish("supervised", b"", key="blocks")
         until_sync(keys.exists)
         for revision in [client.publish("supervised", b"", key=str(n)) for n in range(24)]:
