@@ -44,7 +44,7 @@ def hook_outcome(returned: object) -> Outcome:
     if not isinstance(returned, list | tuple):
         raise TypeError(
             f"the handler returned {type(returned).__name__}; None, or effects like publish(...) in"
-            " a list, are expected"
+            " a list, are expected. For the result of a call, add a return annotation"
         )
     for item in returned:
         if not isinstance(item, Effect):
