@@ -102,8 +102,8 @@ class HookVersions:
         return self._current.problem() if self._current else None
 
     def _start(self, worker: HookWorker) -> None:
-        if worker.began_at is None:
-            worker.began_at = trio.current_time()
+        if not worker.is_launched:
+            worker.is_launched = True
             self._nursery.start_soon(self._run, worker)
 
     async def _run(self, worker: HookWorker) -> None:

@@ -16,8 +16,9 @@ from typing import Final
 import trio
 
 from tremula.client import open_trio_client
-from tremula.client.api.hook_worker.attachment import TOO_OLD, HookAttachment
+from tremula.client.api.hook_worker.attachment import TOO_OLD, WATCH_INTERVAL_S, HookAttachment
 from tremula.client.connection.environment import ConnectionSettings
+from tremula.errors import NoLeader
 from tremula.groups.worker_session import HookRefusal
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.supervisor.hook_pool import HookPool
@@ -38,8 +39,9 @@ class HookWorker(HookAttachment):
         )
         self.template = template
         self.pool = pool
-        self.began_at: float | None = None
+        self.is_launched = False
         self.ended = trio.Event()
+        self._waited_s = 0.0
 
     async def run(self, connection: ConnectionSettings) -> None:
         """Work until drained. Raises WorkerError if a worker without jobs loses all its hooks."""
@@ -58,9 +60,14 @@ class HookWorker(HookAttachment):
 
     async def wait_started(self) -> None:
         """Wait a limited time for the hooks, because a new one misses what a job sends earlier."""
-        assert self.began_at is not None, "it runs"
-        with trio.move_on_at(self.began_at + START_WAIT_S):
-            await self.started.wait()
+        while not self.started.is_set() and self._waited_s < START_WAIT_S:
+            with trio.move_on_after(WATCH_INTERVAL_S):
+                await self.started.wait()
+            session = self._session
+            if session is None or session.link is None or isinstance(session.error, NoLeader):
+                self._waited_s = 0.0  # no job could run either, until the cluster is back
+            else:
+                self._waited_s += WATCH_INTERVAL_S
 
     def problem(self) -> str | None:
         """Return why this worker should not replace another one, or None."""
