@@ -40,7 +40,7 @@ from hooks.workers.service import WorkerService
 from hooks.workers.survivors import identity_of, sort_survivors
 from pubsub import groups
 from pubsub.group_state import worker_losses
-from tremula.errors import Malformed, NoLeader, Timeout, TremulaError
+from tremula.errors import Malformed, NoLeader, Stopping, Timeout, TremulaError
 from tremula.groups import worker_session as messages
 from tremula.protocol import ERROR, EVENTS, OK
 from tremula.runtime.runner import protocol
@@ -91,6 +91,8 @@ class WorkerSession:
         self._has_begun = False  # the worker has survived the start-up of its code
         self._lost: dict[str, list[int]] = {}  # the revisions that ran when it vanished, by handler
         self._missed: set[tuple[str, str]] = set()  # the pairs of handlers in `warn_of_miss`
+        self._moved: list[tuple[str, str, int]] = []  # group, key and revision; see `_move`
+        self._moved_until_ms = 0.0
         self._closed = trio.Event()
         self._silent_checks = 0
         self._resumption = Resumption()
@@ -160,6 +162,8 @@ class WorkerSession:
                     await deployer.withdraw(service.member, service.handlers)
                 nursery.cancel_scope.cancel()
         self.close(self._drain_error)
+        if isinstance(self._drain_error, Stopping):
+            await self._wait_for_moved()
 
     def receive(self, received: list[Any]) -> None:
         """Handle the messages of one `hooks.report`. Hot path."""
@@ -226,6 +230,27 @@ class WorkerSession:
         has_other_nodes = self._caller.slow_notice_at < inf
         can_resume = bool(self._resumption.suffix) and has_other_nodes and not self._is_leaving
         return can_resume and self._service is not None and self._service.can_move
+
+    def _move(self, service: WorkerService, drain_began_ms: float) -> None:
+        """Cut a drain short, because the worker's other keys would wait for its attempts."""
+        if self._closed.is_set():
+            return
+        lanes = [lane for lane in service.lanes if lane.running()]
+        self._moved = [
+            (lane.placement.group, item.key, item.revision)
+            for lane in lanes
+            for item in lane.running()
+        ]
+        timeout_ms = max((lane.definition.timeout_ms for lane in lanes), default=0)
+        self._moved_until_ms = drain_began_ms + min(timeout_ms, self._limits.drain_ms_max)
+        self.close(self._drain_error)
+
+    async def _wait_for_moved(self) -> None:
+        """Keep a stopping node in the quorum for these attempts: the others may be stopped next."""
+        with trio.move_on_at(self._moved_until_ms / 1000):
+            for event in self._moved:
+                while groups.is_completed(self.port.connection, *event) is False:  # noqa: ASYNC110
+                    await trio.sleep(self._check_ms / 1000)
 
     def _has_quorum_elsewhere(self) -> bool:
         administration = self._node.peering.administration
@@ -344,7 +369,7 @@ class WorkerSession:
             elif now_ms > useful_until_ms or (leaderless_ms >= LEADERLESS_MS and self._can_move()):
                 self.close(NoLeader())
             elif draining_ms > MOVE_MS and self._can_move() and self._has_quorum_elsewhere():
-                self.close(self._drain_error)  # or its other keys would wait for its attempts
+                self._move(service, drain_began_ms=now_ms - draining_ms)
             self._has_output.set()  # the membership may have been renewed
 
     async def _report_state(self, service: WorkerService, deployer: Deployer) -> None:

@@ -169,7 +169,7 @@ def test_a_worker_survives_its_node(fault: str, leads: bool, bound_s: float, wor
 
 @pytest.mark.parametrize("overlap", [False, pytest.param(True, marks=FULL)])
 def test_a_worker_leaves_a_stopping_node_with_its_attempts(overlap: bool) -> None:
-    """The node exits without waiting for them, or for the worker's lease."""
+    """The node stays a voter until they end, because the other nodes may be stopped next."""
 
     async def scenario(teams: Teams) -> None:
         place, cluster = Workplace(teams, overlap=overlap), teams.cluster
@@ -179,9 +179,11 @@ def test_a_worker_leaves_a_stopping_node_with_its_attempts(overlap: bool) -> Non
         long = await place.begin(5)
         cluster.stop(node)
         assert await place.time_calls() < 1
-        await trio.sleep(2)
-        assert not cluster._run.machines[node].has_core
+        await trio.sleep(3)
+        assert cluster._run.machines[node].has_core
         assert await place.finish(long) == [1] * 4
+        await trio.sleep(1)
+        assert not cluster._run.machines[node].has_core
 
     simulated(nodes=3)(scenario)()
 
