@@ -43,18 +43,22 @@ def report(kind: str, message: str, *, detail: str = "", only_warns: bool = Fals
     """Report a hazard of the running code. Under `strict`, also raise HazardError."""
     hazard = Hazard(kind, message, detail)
     context = CURRENT_CONTEXT.get()
-    is_strict = None
     if context is None:
         log_once(hazard)
     else:
         context._report_hazard(hazard)
-        is_strict = context.usage.is_strict
-    if is_strict is None:
-        is_strict = os.environ.get(STRICT_VARIABLE, "").lower() not in _OFF
-    if is_strict and not only_warns:
+    if not only_warns and is_strict():
         error = HazardError(hazard.text)
         error.kind = kind
         raise error
+
+
+def is_strict() -> bool:
+    """Whether `strict` is set for the running code."""
+    context = CURRENT_CONTEXT.get()
+    if context is None or context.usage.is_strict is None:
+        return os.environ.get(STRICT_VARIABLE, "").lower() not in _OFF
+    return bool(context.usage.is_strict)
 
 
 def log_hazard(hazard: Hazard) -> None:

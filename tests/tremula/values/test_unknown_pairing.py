@@ -219,23 +219,44 @@ def test_an_equal_record_from_a_constructor_gets_the_fields(kind: str) -> None:
     assert update({"members": [ZOE, ANN]}, team) == {"members": [ANN, ZOE]}
 
 
-@pytest.mark.parametrize("kind", ["model", "dataclass"])
-@pytest.mark.parametrize("ranks", [(1, 0), (0, 2, 3), (5, 1, 7)])
-@pytest.mark.parametrize("renumber", [sorted, lambda ranks: range(len(ranks))])
-def test_numbers_move_no_field(
-    kind: str, ranks: Any, renumber: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The function may or may not have sorted the records too."""
+def renumbering(kind: str, renumber: Any) -> Any:
     row = create_model("Row", rank=(int, ...))
     change = rearranging(lambda rows: [row(rank=n) for n in renumber([r.rank for r in rows])])
-    table = make_class(kind, {"rows": (list[row], None)}, {}, lambda self: change(self.rows))
+    return make_class(kind, {"rows": (list[row], None)}, {}, lambda self: change(self.rows))
+
+
+@pytest.mark.parametrize("kind", ["model", "dataclass"])
+@pytest.mark.parametrize("ranks", [(1, 0), (0, 2, 3), (5, 1, 7)])
+def test_numbers_move_no_field(kind: str, ranks: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """The function may have sorted the records, or only their numbers."""
     stored = [{"rank": rank, "tag": rank} for rank in ranks]
-    found = update({"rows": stored}, table)["rows"]
-    if tuple(renumber(ranks)) == ranks:
+    found = update({"rows": stored}, renumbering(kind, sorted))["rows"]
+    if tuple(sorted(ranks)) == ranks:
         assert found == stored
     else:
-        assert found == [{"rank": rank} for rank in renumber(ranks)]
+        assert found == [{"rank": rank} for rank in sorted(ranks)]
         assert "separated from their record" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["model", "dataclass"])
+@pytest.mark.parametrize("ranks", [(1, 0), (0, 2, 3), (5, 1, 7)])
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_only_strict_distrusts_places_if_nothing_is_seen_to_move(
+    kind: str,
+    ranks: Any,
+    is_strict: bool,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """0.7 kept the fields of records that only get running numbers."""
+    monkeypatch.setenv("TREMULA_STRICT", str(is_strict))
+    table = renumbering(kind, lambda ranks: range(len(ranks)))
+    stored = {"rows": [{"rank": rank, "tag": rank} for rank in ranks]}
+    found = transact(stored, lambda store: store.put("k", store.get("k", table), keep_unknown=True))
+    assert [each["rank"] for each in found["rows"]] == list(range(len(ranks)))
+    tags = [each.get("tag") for each in found["rows"]]
+    assert tags == [None if is_strict else rank for rank in ranks]
+    assert "separated from their record" in caplog.text
 
 
 def lowered(rows: list[Any]) -> list[Any]:

@@ -23,6 +23,10 @@ def lowered(members: list[Member]) -> list[Member]:
     return [Member(name=each.name.lower()) for each in members]
 
 
+def by_name(members: list[Member]) -> list[Member]:
+    return sorted(members, key=lambda each: each.name)
+
+
 def tagged(*names: str) -> dict[str, Any]:
     return {"members": [{"name": name, "tag": name.lower()} for name in names]}
 
@@ -100,16 +104,42 @@ def test_changes_after_the_get_move_no_field(team: Any) -> None:
     assert found["members"] == [{"cells": [], "tag": 1}, {"cells": ["x"], "tag": 0}]
 
 
+@pytest.mark.parametrize("order", [list, by_name])
+def test_records_may_come_from_plain_data(order: Any) -> None:
+    """`__post_init__` overwrites the very list that was parsed."""
+    team = dataclass(lambda all: order([Member.model_validate(each) for each in all]), list)
+    expected = tagged("Zoe", "Ann") if order is list else tagged("Ann", "Zoe")
+    assert update(tagged("Zoe", "Ann"), team) == expected
+
+
+def test_records_of_another_class_get_the_fields_in_their_places(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """As in 0.7, those include the fields of the former class."""
+    team = dataclass(lambda all: [Seat(number=n) for n in range(len(all))], list[Member | Seat])
+    stored = tagged("Zoe", "Ann")
+    seats = [each | {"number": number} for number, each in enumerate(stored["members"])]
+    assert update(stored, team) == {"members": seats}
+    assert "separated from their record" in caplog.text
+
+
+def two_or_more(members: list[Member]) -> list[Member]:
+    assert len({each.name for each in members}) > 1
+    return members
+
+
 @pytest.mark.parametrize(
-    "team",
+    ("names", "change"),
     [
-        dataclass(lambda all: [Seat(number=n) for n in range(len(all))], list[Member | Seat]),
-        dataclass(lambda all: [Member.model_validate(each) for each in all], list),
-        model(lambda all: [each for each in all if each.name.islower()] or [Member(name="nobody")]),
+        ("Zoe Ann", lambda all: [m for m in all if m.name.islower()] or [Member(name="nobody")]),
+        ("Zoe", lambda all: [m for m in all if m.name.islower()] or [Member(name="nobody")]),
+        ("Zoe Ann", lambda all: by_name(lowered(two_or_more(all)))),
     ],
-    ids=["class", "plain", "placeholder"],
+    ids=["placeholder", "placeholder in its place", "sorted"],
 )
-def test_untraced_records_are_reported(team: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """They have another class, come from plain data, or are placeholders."""
-    assert "tag" not in str(update(tagged("Zoe", "Ann"), team))
+def test_untraced_records_are_reported(
+    names: str, change: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    """They get no fields by their places if the function is seen to replace or sort them."""
+    assert "tag" not in str(update(tagged(*names.split()), model(change)))
     assert "separated from their record" in caplog.text

@@ -51,9 +51,9 @@ _RETURNED: Final = (
     " keep_unknown=False"
 )
 _UNPAIRED: Final = (
-    "a put drops unknown fields that a validator, a constructor or an AliasPath has separated from"
-    " their record: to keep them, let it change records instead of constructing new ones, or get"
-    " and put the value as a dict; or pass keep_unknown=False"
+    "a put may drop or misplace unknown fields that a validator, a serializer, a constructor or an"
+    " AliasPath has separated from their record: to keep them, let it change records instead of"
+    " constructing new ones, or get and put the value as a dict; or pass keep_unknown=False"
 )
 _NOT_READ: Final = (
     "a put with keep_unknown=True keeps nothing unless its transaction has read the value as a"
@@ -181,7 +181,7 @@ class StoredValues:
         own_class = type(value) if tree.is_record else None
         hint = reads[-1].hint if reads else own_class
         body, added = _add_fields(key, body, data, restoration.additions, hint)
-        if originals and originals[-1].is_incomplete:
+        if restoration.has_guessed or (originals and originals[-1].is_incomplete):
             _report(_UNPAIRED)  # first, because a function logs only one report of a kind
         inherited = [each.name for each in added if each.is_inherited]
         if inherited and not keep_unknown:

@@ -201,6 +201,10 @@ def _decode_dataclass(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...
     keywords = {each.name: given[each.name] for each in fields if each.init}
     if is_pydantic and shape and shape.has_aliases:
         keywords = models.constructor_keywords(keywords, shape)
+    if hasattr(kind, "__post_init__") and ON_RECORD.get():
+        for name, item in data.items():  # the observer needs what it may overwrite
+            if given.get(name) is item and isinstance(item, list | dict):
+                data[name] = item.copy()
     value = kind(**keywords)
     for each in fields:  # as they were stored, whatever `__post_init__` has made of them again
         object.__setattr__(value, each.name, given[each.name])

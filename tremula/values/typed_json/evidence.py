@@ -8,14 +8,12 @@ running number has not. All such fields must agree on the object.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from tremula.values.typed_json.shapes import Path
-from tremula.values.typed_json.trees import (
-    Row,
-)
+from tremula.values.typed_json.trees import Row
 
 Rows = dict[Path, Row]  # a path starts with a field of the record around them
 Pairs = dict[Path, Path]  # from a record to its stored object
@@ -96,6 +94,40 @@ class Evidence:
                 pairs |= {path: places[path] for path in paths}
         return pairs if self._agrees(pairs, self.stored, set()) else {}
 
+    def by_place(self, places: Pairs, pairs: Pairs, images: Rows) -> Pairs:
+        """Guess for the records without a pair, in containers where no value is seen to move."""
+        names = _fields(self.records) - changed_fields(self.records, images)
+        places = {path: places[path] for path in self.records if places.get(path) in self.stored}
+        moved = {
+            path[:-1]
+            for path, place in places.items()
+            if pairs.get(path, place) != place
+            or any(
+                self.records[path].get(name) != item
+                for name, item in images.get(place, {}).items()
+                if name in names
+            )
+        }
+        taken = set(pairs.values())
+        return {
+            path: place
+            for path, place in places.items()
+            if path[:-1] not in moved and place not in taken
+        }
+
+    def unless_sorted(self, places: Pairs, read_moved: Callable[[Pairs], Rows]) -> Pairs:
+        """Leave out each container of distinct text that stays the same if its objects rotate."""
+        names = _fields(self.records) - self.numbers
+        kept: Pairs = {}
+        for paths in _grouped(places, lambda path: path[:-1]).values():
+            sources = [places[path] for path in paths]
+            if len({tuple(map(self.records[path].get, names)) for path in paths}) > 1:
+                found = read_moved(dict(zip(sources, [*sources[1:], sources[0]], strict=True)))
+                if all(self.records[path].items() <= found.get(path, {}).items() for path in paths):
+                    continue
+            kept.update(zip(paths, sources, strict=True))
+        return kept
+
     def _alike(self, images: Rows, names: set[str]) -> list[tuple[list[Path], list[Path]]]:
         """Group the records and the objects that neither these fields nor origins tell apart."""
         records = _grouped(self.records, lambda path: self._record_key(path, names))
@@ -144,8 +176,18 @@ def origins_of(records: dict[Path, Mapping[str, Any]], objects: dict[Path, Any])
     return [each for each in fields.values() if len(set(each.values())) == len(records)]
 
 
-def _places(records: Rows, objects: Rows) -> Pairs:
-    if records.keys() == objects.keys():
+def places_in_containers(records: Iterable[Path], objects: Iterable[Path]) -> Pairs:
+    """Return the object in the place of each record whose container has kept its size."""
+    stored = _grouped(objects, lambda path: path[:-1])
+    places: Pairs = {}
+    for container, paths in _grouped(records, lambda path: path[:-1]).items():
+        is_by_name = isinstance(paths[0][-1], str) and set(paths) <= set(stored[container])
+        places |= _places(paths, paths if is_by_name else stored[container])
+    return places
+
+
+def _places(records: Collection[Path], objects: Collection[Path]) -> Pairs:
+    if set(records) == set(objects):
         return {path: path for path in records}
     return dict(zip(records, objects, strict=True)) if len(records) == len(objects) else {}
 

@@ -6,6 +6,7 @@ So such a model is read once more, with a number in each object that its record 
 field. Where this *twin* equals the model, the numbers hold for the model too.
 
 A record loses its number if a function constructs it. tracing.py then looks for its object.
+If that shows nothing, the record gets the object in its place as in 0.7, unless `strict` is set.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any
 
+from tremula.values import hazards
 from tremula.values.typed_json import models
 from tremula.values.typed_json.encoding import COLLECTIONS
 from tremula.values.typed_json.records import is_model
@@ -34,6 +36,7 @@ class Pairing:
     def __init__(self, *, is_read: bool) -> None:
         self._is_read = is_read
         self.contested: set[int] = set()  # the objects from which unpaired records may come
+        self.has_guessed = False
         self._claimed: set[int] = set()  # the objects whose records are known
         self._contents = Contents(ignores_defaults=is_read)
 
@@ -102,7 +105,11 @@ class Pairing:
             objects = holder.objects_beside(records)
             objects = {path: v for path, v in objects.items() if id(v) not in self._claimed}
             if objects:
-                for path, source in match(holder, kind, records, objects).items():
+                pairs, guesses = match(holder, kind, records, objects)
+                if guesses and not hazards.is_strict():
+                    self.has_guessed = True
+                    pairs |= guesses
+                for path, source in pairs.items():
                     records[path].stored = objects[source]
                     records[path].is_paired_by_content = True
                     self._claimed.add(id(objects[source]))

@@ -17,9 +17,7 @@ from tremula.values.typed_json import models
 from tremula.values.typed_json.encoding import COLLECTIONS
 from tremula.values.typed_json.pairing import Pairing
 from tremula.values.typed_json.records import is_record
-from tremula.values.typed_json.trees import (
-    Node,
-)
+from tremula.values.typed_json.trees import Node
 from tremula.values.typed_json.unknown_fields import FieldName, Original, Unknown, fingerprint
 
 
@@ -58,7 +56,9 @@ class Restoration:
         self._present = {id(node.value) for node in tree.walk()}
         self._kept: set[int] = set()
         self._new_classes: set[type] = set()
-        Pairing(is_read=False).pair(tree, data)
+        pairing = Pairing(is_read=False)
+        pairing.pair(tree, data)
+        self.has_guessed = pairing.has_guessed  # where a serializer has put a record
         self._visit(tree, reads[-1].tree if reads else None)
         if reads and self._new_classes:
             used = [read for read in reads if id(read.tree.value) in self._kept]

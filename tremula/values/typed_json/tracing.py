@@ -12,11 +12,18 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from decimal import Decimal
 from functools import cached_property, partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tremula.values.typed_json import models
 from tremula.values.typed_json.decoding import decode_inside
-from tremula.values.typed_json.evidence import Evidence, Pairs, Rows, changed_fields, origins_of
+from tremula.values.typed_json.evidence import (
+    Evidence,
+    Pairs,
+    Rows,
+    changed_fields,
+    origins_of,
+    places_in_containers,
+)
 from tremula.values.typed_json.records import is_model
 from tremula.values.typed_json.shapes import ClassSchema, Path, item_at
 from tremula.values.typed_json.trees import (
@@ -34,19 +41,27 @@ _REREADS_MAX: Final = 64  # times the size of a record's JSON, to keep the cost 
 Reader = Callable[[Any], Node]  # constructs a record from JSON, and may raise anything
 
 
+class Match(NamedTuple):
+    """The stored objects of records."""
+
+    pairs: Pairs
+    guesses: Pairs  # by place, for records of which nothing is known
+
+
 def compare(
     holder: Holder, kind: type, records: dict[Path, Node], objects: dict[Path, Any]
-) -> Pairs:
+) -> Match:
     """Pair records with the objects that a serializer has made of them."""
     evidence = _evidence(holder, kind, records, objects)
-    return evidence.by_fields(evidence.stored)
+    pairs = evidence.by_fields(evidence.stored)
+    return Match(pairs, evidence.by_place(holder.places(), pairs, evidence.stored))
 
 
-def trace(holder: Holder, kind: type, records: dict[Path, Node], objects: dict[Path, Any]) -> Pairs:
+def trace(holder: Holder, kind: type, records: dict[Path, Node], objects: dict[Path, Any]) -> Match:
     """Pair records with the objects from which a function has constructed them."""
     evidence = _evidence(holder, kind, records, objects)
     if evidence.is_evident():
-        return {path: path for path in records}
+        return Match({path: path for path in records}, {})
     again = holder.read_keeping_strings()
     if again.keys() >= records.keys():
         again = {path: again[path] for path in records}
@@ -56,7 +71,7 @@ def trace(holder: Holder, kind: type, records: dict[Path, Node], objects: dict[P
             records = again
     evidence.origins = origins_of({path: each.members for path, each in records.items()}, objects)
     if evidence.records == evidence.stored and (pairs := evidence.by_content()):
-        return pairs
+        return Match(pairs, evidence.by_place(holder.places(), pairs, evidence.stored))
     return _by_trials(holder, kind, evidence, objects)
 
 
@@ -78,7 +93,7 @@ def _evidence(
     return Evidence(holder.contents.rows(records), stored, numbers, [])
 
 
-def _by_trials(holder: Holder, kind: type, evidence: Evidence, objects: dict[Path, Any]) -> Pairs:
+def _by_trials(holder: Holder, kind: type, evidence: Evidence, objects: dict[Path, Any]) -> Match:
     def read_moved(moves: Pairs) -> Rows:
         with suppress(*FAILURES):
             found = holder.read_with({new: objects[old] for new, old in moves.items()})
@@ -88,7 +103,7 @@ def _by_trials(holder: Holder, kind: type, evidence: Evidence, objects: dict[Pat
     # Two records would follow every order even if the function reversed them.
     is_one_container = len({path[:-1] for path in objects}) == 1
     if is_one_container and len(objects) > 2 and (pairs := evidence.by_order(read_moved)):
-        return pairs
+        return Match(pairs, {})
     images, added = _images(holder, kind, objects, may_add=not evidence.origins)
     equal = evidence.set_aside(added)
     images = {path: row for path, row in images.items() if path in evidence.stored}
@@ -99,7 +114,8 @@ def _by_trials(holder: Holder, kind: type, evidence: Evidence, objects: dict[Pat
         ordered = evidence.by_order(read_moved)
         if pairs.items() <= ordered.items():
             pairs = ordered
-    return pairs | equal
+    guesses = evidence.by_place(holder.places(), pairs, images or evidence.stored)
+    return Match(pairs | equal, guesses if images else evidence.unless_sorted(guesses, read_moved))
 
 
 def _images(
@@ -158,6 +174,17 @@ class Holder:
         for name, depth in dict.fromkeys((path[0], len(path)) for path in records):
             objects.update(_objects_at(item_at(self._data, self._locate(name)), depth, (name,)))
         return objects
+
+    def places(self) -> Pairs:
+        """Return the object in the place of each record, where the paired ones have kept theirs."""
+        objects = self.objects_beside(self.records)
+        places = places_in_containers(self.records, objects)
+        moved = set()
+        for path, place in places.items():
+            stored = self.records[path].stored
+            if self.has_set(path) or not (stored is None or stored is objects[place]):
+                moved.add(path[:-1])
+        return {path: place for path, place in places.items() if path[:-1] not in moved}
 
     def read_with(self, items: dict[Path, Any]) -> dict[Path, Node]:
         """Return the records that result if some of the JSON is replaced."""

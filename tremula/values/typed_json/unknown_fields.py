@@ -52,7 +52,7 @@ class Original:
     tree: Node
     unknown: dict[int, Unknown]  # by the identity of the record
     contents: dict[Node, str]  # of the items of collections
-    is_incomplete: bool  # some unknown fields belong to no record of the value
+    is_incomplete: bool  # some unknown fields belong to no record, or only to a guessed one
 
 
 def names_of(records: dict[int, Unknown]) -> list[FieldName]:
@@ -70,7 +70,10 @@ class Finder:
         self._decoded: list[tuple[Any, Any]] = []  # records with their JSON
         self._hints: dict[int, GenericAlias] = {}  # by the identity of a generic dataclass
         self._is_incomplete = False
-        self._postponed: list[tuple[Context, Node, Any]] = []  # models with their JSON
+        self._has_guessed = False
+        self._has_converted = False  # a `__post_init__` has made records of other data
+        self._postponed: list[tuple[Node, Any]] = []  # models with their JSON
+        self._context = Context()  # of the read, which knows the digits of numbers
         self._item_classes: set[type] = set()  # in the containers of a `__post_init__`
         self._likely_names: list[FieldName] = []  # the unknown fields of those
         self._contents: dict[Node, str] = {}
@@ -85,18 +88,17 @@ class Finder:
     def snapshot(self, value: Any, body: bytes) -> Node | None:
         """Return the structure of the decoded value, if it may have unknown fields."""
         if self._item_classes and self._item_classes - {type(each) for each, _ in self._decoded}:
-            # A `__post_init__` has made records of plain data, which it may have overwritten.
             stored = frozenset[str]().union(*_names_held(tree_of(json.loads(body)), None))
             noted = [each.fields for each in self._unknown.values()]
-            self._is_incomplete |= bool(
+            self._has_converted = bool(
                 stored.difference(*_names_held(tree_of(value), None), *noted)
             )
-        if not (self._unknown or self._is_incomplete or self._postponed):
+        if not (self._unknown or self._is_incomplete or self._postponed or self._has_converted):
             return None
         tree = tree_of(value)
         nodes = tree.walk()
         present = {id(node.value) for node in nodes}
-        if self._postponed or not self._unknown.keys() <= present:
+        if self._postponed or self._has_converted or not self._unknown.keys() <= present:
             for _, data in self._decoded:
                 _detach(data, present)
         for node in nodes:
@@ -113,13 +115,14 @@ class Finder:
 
     def original(self, tree: Node) -> Original:
         """Return what a write needs to know of a snapshot."""
-        for context, model, data in self._postponed:
-            context.run(self._note_model, model, data)
+        for model, data in self._postponed:
+            self._context.run(self._note_model, model, data)
         records = dict.fromkeys(id(node.value) for node in tree.walk() if node.is_record)
-        if not self._unknown.keys() <= records.keys():
-            self._follow_copies(tree)
+        if self._has_converted or not self._unknown.keys() <= records.keys():
+            self._context.run(self._follow_copies, tree)
         unknown = {key: self._unknown[key] for key in records if key in self._unknown}
-        return Original(tree, unknown, self._contents, self._is_incomplete)
+        is_incomplete = self._is_incomplete or (self._has_guessed and bool(unknown))
+        return Original(tree, unknown, self._contents, is_incomplete)
 
     def _readers(self) -> dict[int, int]:
         """Return the record of each object, by identity. Of a union's attempts, the last counts."""
@@ -137,12 +140,14 @@ class Finder:
             return
         pairing = Pairing(is_read=True)
         pairing.complete(tree)
+        self._has_guessed |= pairing.has_guessed
         readers = self._readers()
         for node in nodes:
-            unknown = self._unknown.get(readers.pop(id(node.stored), 0))
-            if unknown and node.is_paired_by_content:
-                self._unknown[id(node.value)] = Unknown(node.value, unknown.fields, True)
+            readers.pop(id(node.stored), None)
+            if node.stored is not None and node.is_paired_by_content:
+                self._note(node.value, node.stored, node.shape, node.extra, is_inherited=True)
         untraced = {type(node.value) for node in made if node.stored is None}
+        self._is_incomplete |= self._has_converted and bool(untraced)
         for source, reader in readers.items():
             if lost := self._unknown.get(reader):
                 self._is_incomplete |= source in pairing.contested or type(lost.record) in untraced
@@ -153,6 +158,9 @@ class Finder:
         """Hot path."""
         if arguments:
             self._hints[id(record)] = GenericAlias(type(record), arguments)
+        if not self._context:
+            self._context = copy_context()
+            self._context.run(ON_RECORD.set, None)  # pairing decodes too
         self._decoded.append((record, data))
         if not is_model(type(record)):
             self._note(record, data, shape)
@@ -167,17 +175,15 @@ class Finder:
         if not (is_suspect or _has_undeclared_record(tree, schema.root)):
             return
         if schema.reads_in_place or not records_inside(tree):
-            self._note_model(tree, data)
+            self._context.run(self._note_model, tree, data)
         elif Counter(_names_held(tree, schema)) != Counter(_names_held(tree_of(data), schema)):
-            self._postponed.append((copy_context(), tree, data))
+            self._postponed.append((tree, data))
             self._likely_names += _likely_names(tree_of(record), data, schema)
 
     def _note_model(self, tree: Node, data: Any) -> None:
-        token = ON_RECORD.set(None)  # pairing decodes too
-        try:
-            Pairing(is_read=True).pair(tree, data)
-        finally:
-            ON_RECORD.reset(token)
+        pairing = Pairing(is_read=True)
+        pairing.pair(tree, data)
+        self._has_guessed |= pairing.has_guessed
         nodes = [node for node in tree.walk() if node.is_record]
         for node in nodes:
             if node.stored is not None:
