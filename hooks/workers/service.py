@@ -115,7 +115,7 @@ class WorkerService(HookService):
         if self.port.entry_version < handovers.SINCE:
             return False
         bound = [work for work in self.works if not work.definition.hands_over_keys]
-        if self._stopping:  # it gives up its waiting events anyway
+        if self._stopping:  # it releases its waiting events anyway
             return not any(work.running or work.finished for work in bound)
         return not any(work.has_events for work in bound)
 

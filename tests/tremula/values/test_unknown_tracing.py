@@ -131,8 +131,8 @@ def two_or_more(members: list[Member]) -> list[Member]:
 @pytest.mark.parametrize(
     ("names", "change"),
     [
-        ("Zoe Ann", lambda all: [m for m in all if m.name.islower()] or [Member(name="nobody")]),
-        ("Zoe", lambda all: [m for m in all if m.name.islower()] or [Member(name="nobody")]),
+        ("Zoe Ann", lambda all: [m for m in all if m.name.islower()] or [Member(name="guest")]),
+        ("Zoe", lambda all: [m for m in all if m.name.islower()] or [Member(name="guest")]),
         ("Zoe Ann", lambda all: by_name(lowered(two_or_more(all)))),
     ],
     ids=["placeholder", "placeholder in its place", "sorted"],

@@ -208,7 +208,7 @@ async def refunded(run: Run, shape: str) -> None:
             await refund()
             return
         try:
-            await run.call("debit", add, -1, key="nobody")
+            await run.call("debit", add, -1, key="empty")
         except Decline:
             await (asyncio.gather(refund()) if shape == "gather" else refund())
 
