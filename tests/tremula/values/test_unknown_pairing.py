@@ -239,7 +239,7 @@ def test_numbers_move_no_field(kind: str, ranks: Any, caplog: pytest.LogCaptureF
 
 
 @pytest.mark.parametrize("kind", ["model", "dataclass"])
-@pytest.mark.parametrize("ranks", [(1, 0), (0, 2, 3), (5, 1, 7)])
+@pytest.mark.parametrize("ranks", [(2, 0), (0, 2, 3), (5, 1, 7)])
 @pytest.mark.parametrize("is_strict", [False, True])
 def test_only_strict_distrusts_places_if_nothing_is_seen_to_move(
     kind: str,
@@ -291,7 +291,10 @@ def with_ann(rows: list[Any]) -> list[Any]:
             lambda rows: [*lowered([r for r in rows if r["name"]]), {"name": "", "rank": 0}],
         ),
         ("row row row", numbered),
-        ("row row row", lambda rows: numbered(rows[::-1])),
+        ("ann Bob cy", lambda rows: ordered(lowered(with_ann(rows)))),
+        ("Zoe ann Bob", lambda rows: ordered(lowered(with_ann(rows)))),
+        ("Zoe Ann ANN", lambda rows: ordered(lowered(rows))),
+        ("b a c", ordered),
     ],
 )
 def test_a_function_may_construct_changed_records(kind: str, names: str, change: Any) -> None:
@@ -333,7 +336,7 @@ def test_constructed_records_may_be_nested_or_change_fields(swap: Any) -> None:
 
 
 def test_a_generic_dataclass_may_construct_records() -> None:
-    """It is read again with its arguments."""
+    """Its annotations do not name their class."""
 
     @dataclasses.dataclass
     class Page(Generic[T]):
@@ -344,18 +347,6 @@ def test_a_generic_dataclass_may_construct_records() -> None:
 
     found = update({"items": [ZOE, ANN]}, Page[Member])
     assert admins(found["items"]) == {"ZOE": True, "ANN": False}
-
-
-@pytest.mark.slow
-def test_further_reads_take_linear_work() -> None:
-    """Each record is read alone, and not once for every other record."""
-    built: list[Any] = []
-    member = make_class("dataclass", {"name": (str, "")}, {}, lambda self: built.append(self))
-    lower = rearranging(lambda members: by_name([member(each.name.lower()) for each in members]))
-    team = make_class("dataclass", {"all": (list[member], None)}, {}, lambda self: lower(self.all))
-    stored = [{"name": f"N{tag}", "tag": tag} for tag in range(200)]
-    assert update({"all": stored}, team) == {"all": ordered(lowered(stored))}
-    assert len(built) < 20 * len(stored)
 
 
 def test_items_with_the_same_repr_are_not_equal() -> None:

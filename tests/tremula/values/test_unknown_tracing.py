@@ -1,11 +1,12 @@
 """Tracing constructed records runs users' functions sparingly, and loses nothing silently."""
 
 import dataclasses
-import sys
+from datetime import datetime
+from decimal import Decimal
 from typing import Annotated, Any
 
 import pytest
-from pydantic import AfterValidator, BaseModel, create_model
+from pydantic import AfterValidator, BaseModel, create_model, field_serializer
 
 from tests.tremula.values.transactions import transact, update
 from tremula import Store
@@ -71,21 +72,15 @@ def test_a_value_without_unknown_fields_is_not_traced(hint: Any) -> None:
     assert recorder.sizes == [1, 1]
 
 
-def test_a_list_that_keeps_its_order_is_only_read_whole() -> None:
-    """The number of runs does not grow with it."""
+@pytest.mark.parametrize("team", [model, dataclass])
+def test_a_function_gets_only_the_whole_list(team: Any) -> None:
+    """Its side effects must not happen for invented values, or once for each record."""
     recorder = Recorder()
-    names = [f"N{number}" for number in range(20)]
-    assert update(tagged(*names), model(recorder.lowered)) == tagged(*map(str.lower, names)) | {
-        "notes": None
-    }
-    assert set(recorder.sizes) == {20}
-    assert len(recorder.sizes) < 10
-
-
-def test_a_function_may_exit_on_a_short_list() -> None:
-    """That only rejects a trial."""
-    team = dataclass(lambda members: lowered(members) if members[1:] else sys.exit(1))
-    assert update(tagged("Zoe", "Ann"), team) == tagged("zoe", "ann")
+    names = [f"N{number}" for number in range(200)]
+    found = update(tagged(*names), team(lambda all: by_name(recorder.lowered(all))))
+    assert found["members"] == tagged(*sorted(map(str.lower, names)))["members"]
+    assert set(recorder.sizes) == {200}
+    assert len(recorder.sizes) <= 4  # as in 0.7
 
 
 @pytest.mark.parametrize("team", [model, dataclass])
@@ -123,23 +118,82 @@ def test_records_of_another_class_get_the_fields_in_their_places(
     assert "separated from their record" in caplog.text
 
 
-def two_or_more(members: list[Member]) -> list[Member]:
-    assert len({each.name for each in members}) > 1
-    return members
-
-
-@pytest.mark.parametrize(
-    ("names", "change"),
-    [
-        ("Zoe Ann", lambda all: [m for m in all if m.name.islower()] or [Member(name="guest")]),
-        ("Zoe", lambda all: [m for m in all if m.name.islower()] or [Member(name="guest")]),
-        ("Zoe Ann", lambda all: by_name(lowered(two_or_more(all)))),
-    ],
-    ids=["placeholder", "placeholder in its place", "sorted"],
-)
-def test_untraced_records_are_reported(
-    names: str, change: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    """They get no fields by their places if the function is seen to replace or sort them."""
-    assert "tag" not in str(update(tagged(*names.split()), model(change)))
+def test_a_placeholder_gets_no_fields(caplog: pytest.LogCaptureFixture) -> None:
+    """The list has another length."""
+    team = model(lambda all: [m for m in all if m.name.islower()] or [Member(name="guest")])
+    assert "tag" not in str(update(tagged("Zoe", "Ann"), team))
     assert "separated from their record" in caplog.text
+
+
+class Order(BaseModel):
+    shipping: Member
+    billing: Member | None = None
+
+    def model_post_init(self, context: Any) -> None:
+        self.billing = self.billing or self.shipping.model_copy()
+
+
+def test_a_copy_in_another_field_takes_nothing_from_its_original() -> None:
+    """Both equal the one stored object."""
+    stored = {"shipping": {"name": "Zoe", "tag": 1}}
+    assert update(stored, Order) == stored | {"billing": {"name": "Zoe"}}
+
+
+def test_a_list_may_mix_objects_with_their_short_form() -> None:
+    """The strings count towards its length."""
+    team = model(
+        lambda all: [Member(name=getattr(each, "name", each)[:2]) for each in all],
+        list[Member | str],
+    )
+    found = update({"members": [*tagged("Zoe", "Ann")["members"], "Cy"]}, team)
+    assert [each.get("tag") for each in found["members"]] == ["zoe", "ann", None]
+
+
+def test_records_may_move_between_lists() -> None:
+    """A name that both lists have is found in its own."""
+
+    class Club(BaseModel):
+        active: list[Member]
+        former: list[Member]
+
+        def model_post_init(self, context: Any) -> None:
+            self.former = by_name(lowered(self.former + [m for m in self.active if m.name == "Cy"]))
+            self.active = by_name(lowered([m for m in self.active if m.name != "Cy"]))
+
+    active = [{"name": name, "tag": tag} for tag, name in enumerate(["Zoe", "Cy", "Ann"])]
+    found = update({"active": active, "former": [{"name": "Zoe", "tag": 3}]}, Club)
+    assert [[each["tag"] for each in members] for members in found.values()] == [[2, 0], [1, 3]]
+
+
+class Reading(BaseModel):
+    at: datetime
+    price: Decimal
+
+    @field_serializer("price")
+    def format(self, price: Decimal) -> str:
+        return f"{price:.2f}"
+
+
+def test_times_and_decimals_may_change_their_notation(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They still identify their records, so `strict` drops nothing."""
+    monkeypatch.setenv("TREMULA_STRICT", "true")
+    stored = [{"at": f"2026-01-0{day}T00:00:00Z", "price": 5, "tag": day} for day in (7, 4)]
+    team = model(
+        lambda all: [Reading(**dict(each)) for each in sorted(all, key=str)], list[Reading]
+    )
+    assert [each["tag"] for each in update({"members": stored}, team)["members"]] == [4, 7]
+    assert "lost_fields" not in caplog.text
+
+
+def test_a_copy_does_not_hide_a_later_loss(caplog: pytest.LogCaptureFixture) -> None:
+    """A function logs each kind of hazard only once."""
+
+    def run(store: Store) -> None:
+        store.put("k", store.get("k", model(lowered)))
+        store.put("k", Seat(number=1))
+
+    transact(tagged("Zoe"), run)
+    assert "gives unknown fields to another object" in caplog.text
+    assert "drops unknown fields" in caplog.text

@@ -217,9 +217,12 @@ def _add_fields(
     complete = write(additions)
     if hint is None:  # no class is known that could read it
         return complete, additions
+    found = read_back(complete)
+    if found == data:
+        return complete, additions
     expected = read_back(body)
     # A class that never reads the same twice cannot be checked.
-    if read_back(complete) == expected or read_back(body) != expected:
+    if found == expected or read_back(body) != expected:
         return complete, additions
     harmless = []
     for name in dict.fromkeys(each.name for each in additions):
@@ -254,7 +257,9 @@ def _count_names(body: Any) -> Counter[str]:
 def _report(message: str, names: Iterable[FieldName] = ()) -> None:
     described = sorted({f"{name!r} in {kind.__name__}" for kind, name in names})
     fields = ", ".join(described[:_REPORTED_FIELDS_MAX])  # their names may be data
-    hazards.report("unknown_fields", message, detail=fields, only_warns=True)
+    # A function logs each kind once, and a copy that is harmless must not hide a loss.
+    kind = "unknown_fields" if message is _INHERITED else "lost_fields"
+    hazards.report(kind, message, detail=fields, only_warns=True)
 
 
 def _log_once(key: str, names: list[FieldName]) -> None:

@@ -50,9 +50,9 @@ REQUIRES_KEYS: Final = ContextVar("requires_keys", default=False)
 # That of the pydantic class being decoded, whose aliases also apply to plain dataclasses in it.
 _SCHEMA: Final[ContextVar[ClassSchema | None]] = ContextVar("schema", default=None)
 
-RecordObserver = abc.Callable[[Any, Any, Shape | None, tuple[Any, ...]], None]
+RecordObserver = abc.Callable[[Any, Any, Shape | None], None]
 ON_RECORD: Final[ContextVar[RecordObserver | None]] = ContextVar("on_record", default=None)
-"""Gets each new dataclass and outermost model, its data, and any aliases and type arguments."""
+"""Gets each new dataclass and outermost model, its data, and any aliases."""
 
 
 class _InvalidNumber(ValueError, InvalidOperation, OverflowError):
@@ -99,15 +99,6 @@ def decode_complete(data: Any, hint: Any, body: bytes | None = None) -> Any:
         REQUIRES_KEYS.reset(token)
 
 
-def decode_inside(data: Any, hint: Any, schema: ClassSchema | None) -> Any:
-    """Like `decode`, for a part of a pydantic class."""
-    token = _SCHEMA.set(schema)
-    try:
-        return decode(data, hint)
-    finally:
-        _SCHEMA.reset(token)
-
-
 def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
     if kind is Any or (type(data) is kind and not arguments):
         return data
@@ -117,7 +108,7 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
         except ArithmeticError:  # that of Decimal has no message
             raise _InvalidNumber(f"not a valid {kind.__name__}") from None
     if is_model(kind) and not isinstance(data, bytes):
-        return _observed(models.validate(data, kind), data, None, ())
+        return _observed(models.validate(data, kind), data, None)
     if issubclass(kind, Enum):
         return _decode_enum(data, kind)
     if isinstance(data, dict) and dataclasses.is_dataclass(kind):
@@ -208,13 +199,13 @@ def _decode_dataclass(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...
     value = kind(**keywords)
     for each in fields:  # as they were stored, whatever `__post_init__` has made of them again
         object.__setattr__(value, each.name, given[each.name])
-    return _observed(value, data, shape, arguments)
+    return _observed(value, data, shape)
 
 
-def _observed(record: Any, data: Any, shape: Shape | None, arguments: tuple[Any, ...]) -> Any:
+def _observed(record: Any, data: Any, shape: Shape | None) -> Any:
     observer = ON_RECORD.get()
     if observer is not None:
-        observer(record, data, shape, arguments)
+        observer(record, data, shape)
     return record
 
 

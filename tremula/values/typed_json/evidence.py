@@ -1,199 +1,204 @@
-"""Decide from the trials of tracing.py which stored object a constructed record comes from.
+"""Decide from which stored object a constructed record comes, by comparing their values (ADR 0100).
 
-Nothing here runs users' code. Reading one object alone shows what becomes of it: "Ann" turns into
-"ann", say. A field identifies records if it has the same values in the whole result, which a
-running number has not. All such fields must agree on the object.
+Records and objects are reduced to *rows* of scalars. The values under one name form a *column*.
+A *running* column, like 1, 2, 3 or "Step 1", "Step 2", may have been assigned after a sort, so it
+identifies nothing by itself. Nothing here runs users' code.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Collection, Hashable, Iterable
+from contextlib import suppress
+from datetime import datetime
+from decimal import Decimal
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
-from tremula.values.typed_json.shapes import Path
-from tremula.values.typed_json.trees import Row
+Row = dict[Hashable, Any]
+Pairs = dict[int, int]  # from the index of a record to that of its stored object
+Column = dict[int, Any]
 
-Rows = dict[Path, Row]  # a path starts with a field of the record around them
-Pairs = dict[Path, Path]  # from a record to its stored object
+_NOT_ALPHANUMERIC: Final = re.compile(r"[\W_]+")
+_LABEL: Final = re.compile(r"\D*(\d{1,9})\D*")
+_NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")
+_NUMBERS: Final = (int, float, Decimal)
 
 
-@dataclass(slots=True)
-class Evidence:
-    """What is known of the constructed records of one class inside one record."""
+class Match(NamedTuple):
+    pairs: Pairs
+    guesses: Pairs  # by place, for records of which nothing is known
 
-    records: Rows
-    stored: Rows  # each object as that class reads it
-    numbers: set[str]  # the fields that a function may have dealt out again
-    origins: list[Pairs]  # for each field that still holds the very strings of the objects
 
-    def is_evident(self) -> bool:
-        """Whether each record equals the object in its place, and more than numbers identify it."""
-        names = _fields(self.records) - self.numbers
-        keys = {tuple(map(row.get, names)) for row in self.records.values()}
-        return len(keys) == len(self.records) and self.records == self.stored
+def match(records: list[Row], objects: list[Row], places: Pairs, *, is_ordered: bool) -> Match:
+    """Pair records with objects. `places` is empty if their container has changed its size."""
+    evidence = _Evidence(records, objects, places)
+    return evidence.match() if is_ordered else Match(evidence.match_set(), {})
 
-    def ignore(self, names: set[str]) -> None:
-        for name in names:
-            for row in (*self.records.values(), *self.stored.values()):
-                row.pop(name, None)
 
-    def set_aside(self, added: list[Row]) -> Pairs:
-        """Remove the records that a function makes out of nothing, and pair them with equals."""
-        pairs: Pairs = {}
-        for row in added:
-            records = [path for path, each in self.records.items() if each == row]
-            objects = [path for path, each in self.stored.items() if each == row]
-            if len(records) == len(objects) == 1:
-                pairs[records[0]] = objects[0]
-                del self.stored[objects[0]]
-            for path in records:
-                del self.records[path]
-        return pairs
+def simplify(text: str) -> str:
+    """Return what remains of a text if its case, spaces and punctuation are normalized."""
+    return _NOT_ALPHANUMERIC.sub("", text).casefold()
 
-    def by_content(self) -> Pairs:
-        """Pair without knowing the function. A single field may be equal by chance."""
-        is_whole = not changed_fields(self.records, self.stored)
-        return self.by_fields(self.stored) if is_whole or self.origins else {}
 
-    def by_fields(self, images: Rows) -> Pairs:
-        """Pair by the fields that identify records. `images` has what each object becomes."""
-        names = _fields(self.records) - changed_fields(self.records, images)
-        pairs: Pairs = {}
-        # Numbers alone never move anything: sorting records looks like sorting their numbers.
-        for records, objects in self._alike(images, names - self.numbers):
-            if len(records) == len(objects) == 1:
-                pairs[records[0]] = objects[0]
-        if not self._agrees(pairs, images, names):
+class _Evidence:
+    def __init__(self, records: list[Row], objects: list[Row], places: Pairs) -> None:
+        self._records, self._objects, self._places = records, objects, places
+        self._made, self._stored = _columns(records), _columns(objects)
+        self._names = self._made.keys() & self._stored.keys()
+        self._texts = {name for name in self._names if _has_type(self._made[name], str)}
+        self._running = {name for name in self._names if _is_running(self._made[name])}
+        for name in self._names:
+            self._normalize(name)
+
+    def match(self) -> Match:
+        pairs = self._by_content(self._names)
+        if len(pairs) == len(self._records) and not self._moves(pairs):
+            return Match(pairs, {})
+        names = self._names - self._running
+        is_rearranged = len(pairs) == len(self._objects) and self._distinguishing(self._texts)
+        if not is_rearranged:
+            pairs = self._by_content(names)
+            distinguishing = self._distinguishing(names)
+            # Sorting records by their only number looks like sorting the numbers.
+            if self._moves(pairs) and len(distinguishing) < 2 and not distinguishing & self._texts:
+                pairs = {}
+            pairs = pairs or self._by_text(names & self._texts)
+        has_moved = self._moves(pairs) or any(map(self._is_permuted, names))
+        if any(map(self._identifies_in_place, names)):
+            return Match({}, self._places) if has_moved else Match(self._places, {})
+        if not self._distinguishing(names):
+            has_moved = has_moved or any(map(self._is_permuted, self._running))
+        guesses = {} if has_moved else self._places
+        return Match(pairs, {each: place for each, place in guesses.items() if each not in pairs})
+
+    def match_set(self) -> Pairs:
+        return self._by_content(self._names) or self._by_text(self._texts)
+
+    def _normalize(self, name: Hashable) -> None:
+        """Spell the stored values of a column as the records do, such as "ann" for "Ann "."""
+        made, stored = set(self._made[name].values()), self._stored[name]
+        changed = [index for index, item in stored.items() if item not in made]
+        spellings = _grouped((_normal_form(item), item) for item in made) if changed else {}
+        for index in changed:
+            if len(found := spellings.get(_normal_form(stored[index]), ())) == 1:
+                stored[index] = self._objects[index][name] = found[0]
+
+    def _by_content(self, names: set[Hashable]) -> Pairs:
+        """Pair by these columns together, if each record equals some object in them."""
+        records, objects = _by_key(self._records, names), _by_key(self._objects, names)
+        if frozenset() in records or not records.keys() <= objects.keys():
             return {}
-        places = _places(self.records, images) if len(pairs) < len(self.records) else {}
-        if places and self._agrees(places, images, names):
-            for records, objects in self._alike(images, names):
-                if all(self.stored[each] == self.stored[objects[0]] for each in objects):
-                    pairs |= {each: places[each] for each in records}
+        pairs: Pairs = {}
+        for key, group in records.items():
+            if any(self._records[each] != self._records[group[0]] for each in group):
+                continue
+            sources = set(objects[key])
+            placed = {n: self._places[n] for n in group if self._places.get(n) in sources}
+            if len(placed) == min(len(group), len(sources)):
+                pairs |= placed
+            elif len(group) == len(sources):
+                pairs.update(zip(group, objects[key], strict=True))
         return pairs
 
-    def by_order(self, read_moved: Callable[[Pairs], Rows]) -> Pairs:
-        """Pair by place where the records follow when their objects are given other places."""
-        pairs: Pairs = {}
-        places = _places(self.records, self.stored)
-        for paths in _grouped(places, lambda path: path[:-1]).values():
-            rows = [self.records[path] for path in paths]
-            other = next((n for n, row in enumerate(rows) if row != rows[0]), None)
-            if other is None:
-                continue
-            swapped = list(paths)
-            swapped[0], swapped[other] = paths[other], paths[0]
-            for order in (swapped, [*paths[1:], paths[0]]):
-                moves = dict(zip(paths, order, strict=True))
-                found = read_moved({places[new]: places[old] for new, old in moves.items()})
-                if any(self.records[moves[n]].items() - found.get(n, {}).items() for n in paths):
-                    break
-            else:
-                pairs |= {path: places[path] for path in paths}
-        return pairs if self._agrees(pairs, self.stored, set()) else {}
+    def _by_text(self, names: set[Hashable]) -> Pairs:
+        """Pair by the texts that only one record and one object have, unless those disagree."""
+        links = _links(_by_key(self._records, names), _by_key(self._objects, names))
+        for name in names:
+            links |= _links(_by_value(self._made[name]), _by_value(self._stored[name]))
+        pairs = dict(links)
+        return pairs if len(set(pairs.values())) == len(links) else {}
 
-    def by_place(self, places: Pairs, pairs: Pairs, images: Rows) -> Pairs:
-        """Guess for the records without a pair, in containers where no value is seen to move."""
-        names = _fields(self.records) - changed_fields(self.records, images)
-        places = {path: places[path] for path in self.records if places.get(path) in self.stored}
-        moved = {
-            path[:-1]
-            for path, place in places.items()
-            if pairs.get(path, place) != place
-            or any(
-                self.records[path].get(name) != item
-                for name, item in images.get(place, {}).items()
-                if name in names
-            )
-        }
-        taken = set(pairs.values())
+    def _moves(self, pairs: Pairs) -> bool:
+        return any(self._places.get(record) != source for record, source in pairs.items())
+
+    def _distinguishing(self, names: set[Hashable]) -> set[Hashable]:
+        """Return the columns in which the objects differ."""
         return {
-            path: place
-            for path, place in places.items()
-            if path[:-1] not in moved and place not in taken
+            name
+            for name in names
+            if len(set(self._stored[name].values())) > 1
+            or len(self._stored[name]) < len(self._objects)
         }
 
-    def unless_sorted(self, places: Pairs, read_moved: Callable[[Pairs], Rows]) -> Pairs:
-        """Leave out each container of distinct text that stays the same if its objects rotate."""
-        names = _fields(self.records) - self.numbers
-        kept: Pairs = {}
-        for paths in _grouped(places, lambda path: path[:-1]).values():
-            sources = [places[path] for path in paths]
-            if len({tuple(map(self.records[path].get, names)) for path in paths}) > 1:
-                found = read_moved(dict(zip(sources, [*sources[1:], sources[0]], strict=True)))
-                if all(self.records[path].items() <= found.get(path, {}).items() for path in paths):
-                    continue
-            kept.update(zip(paths, sources, strict=True))
-        return kept
+    def _is_in_place(self, name: Hashable) -> bool:
+        stored = self._stored[name]
+        return all(stored.get(self._places.get(n, -1)) == v for n, v in self._made[name].items())
 
-    def _alike(self, images: Rows, names: set[str]) -> list[tuple[list[Path], list[Path]]]:
-        """Group the records and the objects that neither these fields nor origins tell apart."""
-        records = _grouped(self.records, lambda path: self._record_key(path, names))
-        objects = _grouped(images, lambda path: self._object_key(path, images, names))
-        return [(paths, objects[key]) for key, paths in records.items()]
+    def _identifies_in_place(self, name: Hashable) -> bool:
+        made = self._made[name]
+        is_distinct = 1 < len(set(made.values())) == len(self._records)
+        return is_distinct and _has_type(made, str, *_NUMBERS) and self._is_in_place(name)
 
-    def _agrees(self, pairs: Pairs, images: Rows, names: set[str]) -> bool:
-        return all(
-            self._record_key(record, names) == self._object_key(source, images, names)
-            for record, source in pairs.items()
-        )
-
-    def _record_key(self, path: Path, names: set[str]) -> Hashable:
-        return (*map(self.records[path].get, names), *(each[path] for each in self.origins))
-
-    def _object_key(self, path: Path, images: Rows, names: set[str]) -> Hashable:
-        return (*map(images[path].get, names), *(path for _ in self.origins))
+    def _is_permuted(self, name: Hashable) -> bool:
+        made, stored = self._made[name].values(), self._stored[name].values()
+        return not self._is_in_place(name) and Counter(made) == Counter(stored)
 
 
-def changed_fields(records: Rows, sources: Rows) -> set[str]:
-    """Return the fields with values that the sources do not supply, in any order."""
-
-    def values(rows: Rows, name: str) -> Counter[Hashable]:
-        return Counter([row.get(name) for row in rows.values()])
-
-    return {name for name in _fields(records) if values(records, name) - values(sources, name)}
-
-
-def _fields(records: Rows) -> set[str]:
-    return set(next(iter(records.values()), ()))
+def _columns(rows: list[Row]) -> dict[Hashable, Column]:
+    columns: dict[Hashable, Column] = defaultdict(dict)
+    for index, row in enumerate(rows):
+        for name, item in row.items():
+            columns[name][index] = item
+    return columns
 
 
-def origins_of(records: dict[Path, Mapping[str, Any]], objects: dict[Path, Any]) -> list[Pairs]:
-    """Trace the fields in which each record holds a string of its own object, by identity."""
-    owners = {
-        id(item): path
-        for path, stored in objects.items()
-        for item in stored.values()
-        if type(item) is str and len(item) > 1  # Python shares shorter ones
-    }
-    fields: dict[str, Pairs] = defaultdict(dict)
-    for path, members in records.items():
-        for name, item in members.items():
-            if id(item) in owners:
-                fields[name][path] = owners[id(item)]
-    return [each for each in fields.values() if len(set(each.values())) == len(records)]
+def _has_type(column: Column, *types: type) -> bool:
+    return any(type(item) in types for item in column.values())
 
 
-def places_in_containers(records: Iterable[Path], objects: Iterable[Path]) -> Pairs:
-    """Return the object in the place of each record whose container has kept its size."""
-    stored = _grouped(objects, lambda path: path[:-1])
-    places: Pairs = {}
-    for container, paths in _grouped(records, lambda path: path[:-1]).items():
-        is_by_name = isinstance(paths[0][-1], str) and set(paths) <= set(stored[container])
-        places |= _places(paths, paths if is_by_name else stored[container])
-    return places
+def _is_running(column: Column) -> bool:
+    """Whether the values count in equal steps, from zero or from the first step."""
+    if len(column) < 2:
+        return False
+    first, second = map(_ordinal, islice(column.values(), 2))
+    if first is None or second is None or first == second or first not in (0, second - first):
+        return False
+    step = second - first
+    return all(_ordinal(item) == first + n * step for n, item in enumerate(column.values()))
 
 
-def _places(records: Collection[Path], objects: Collection[Path]) -> Pairs:
-    if set(records) == set(objects):
-        return {path: path for path in records}
-    return dict(zip(records, objects, strict=True)) if len(records) == len(objects) else {}
+def _ordinal(item: Any) -> int | None:
+    if type(item) is not str:
+        return item if type(item) is int else None
+    if label := _LABEL.fullmatch(item):
+        return int(label[1])
+    return ord(item.lower()) - ord("a") if len(item) == 1 and item.isascii() else None
 
 
-def _grouped(paths: Iterable[Path], key: Callable[[Path], Hashable]) -> dict[Hashable, list[Path]]:
-    groups: dict[Hashable, list[Path]] = defaultdict(list)
-    for path in paths:
-        groups[key(path)].append(path)
+def _normal_form(item: Any) -> Hashable:
+    if type(item) in _NUMBERS or (type(item) is str and _NUMBER.fullmatch(item)):
+        return Decimal(str(item))
+    if type(item) is not str:
+        return (item,)
+    with suppress(ValueError):
+        return datetime.fromisoformat(item.partition("[")[0])  # without the name of a zone
+    return simplify(item)
+
+
+def _grouped(items: Iterable[tuple[Hashable, Any]]) -> dict[Hashable, list[Any]]:
+    groups: dict[Hashable, list[Any]] = defaultdict(list)
+    for key, item in items:
+        groups[key].append(item)
     return groups
+
+
+def _by_key(rows: list[Row], names: Collection[Hashable]) -> dict[Hashable, list[int]]:
+    keys = (frozenset([cell for cell in row.items() if cell[0] in names]) for row in rows)
+    return _grouped((key, index) for index, key in enumerate(keys))
+
+
+def _by_value(column: Column) -> dict[Hashable, list[int]]:
+    return _grouped((item, index) for index, item in column.items())
+
+
+def _links(
+    records: dict[Hashable, list[int]], objects: dict[Hashable, list[int]]
+) -> set[tuple[int, int]]:
+    """Return the records and objects that alone have the same key, unless that is empty."""
+    return {
+        (group[0], objects[key][0])
+        for key, group in records.items()
+        if key and len(group) == len(objects.get(key, ())) == 1
+    }

@@ -10,7 +10,6 @@ the zone of a time, which is stored as a suffix like "[Europe/Paris]", and the d
 
 import json
 from collections import deque
-from contextvars import ContextVar
 from datetime import datetime, time
 from decimal import Decimal
 from functools import partial
@@ -22,7 +21,6 @@ from tremula.values.typed_json.shapes import Path, Shape, item_at, schema_of
 from tremula.values.zoned_json import PlainTime
 
 NUMBER: Final = "tremulanumber"  # one word, which a validator that converts names leaves alone
-KEEPS_STRINGS: Final = ContextVar("keeps_strings", default=False)  # parsing JSON would copy them
 _TRANSLATED: Final = (list, dict, float)
 _MOMENTS: Final[dict[str, type[datetime] | type[time]]] = {"datetime": datetime, "time": time}
 
@@ -92,7 +90,7 @@ class _Translator:
 
     def validate(self, data: Any, kind: Any, **options: Any) -> Any:
         data = self._translate(data, schema_of(kind).root)
-        if self._has_objects or KEEPS_STRINGS.get():
+        if self._has_objects:
             return kind.model_validate(data, strict=False, **options)
         return kind.model_validate_json(json.dumps(data), **options)
 

@@ -19,8 +19,8 @@ from tremula.values import hazards
 from tremula.values.typed_json import models
 from tremula.values.typed_json.encoding import COLLECTIONS
 from tremula.values.typed_json.records import is_model
-from tremula.values.typed_json.shapes import ClassSchema, Path, item_at, schema_of
-from tremula.values.typed_json.tracing import FAILURES, Holder, compare, trace
+from tremula.values.typed_json.shapes import ClassSchema, item_at, schema_of
+from tremula.values.typed_json.tracing import Trace
 from tremula.values.typed_json.trees import (
     Contents,
     Node,
@@ -69,7 +69,7 @@ class Pairing:
                 other = twin.parts.get(name)
                 if other and self._contents.of(part) == self._contents.of(other):
                     self._claim_numbers(part, other, claims)
-        except FAILURES:  # slots have no room for a number, for example
+        except (Exception, SystemExit):  # slots have no room for a number, for example
             return
         for number, nodes in claims.items():
             if all(each.value is nodes[0].value for each in nodes):  # or else some are copies
@@ -87,36 +87,23 @@ class Pairing:
                 if not has_records and item != other.get(name):
                     self._contents.varying.add((type(node.value), name))
 
-    def _pair_by_content(
-        self, node: Node, data: Any, schema: ClassSchema | None, outer: Holder | None = None
-    ) -> None:
+    def _pair_by_content(self, node: Node, data: Any, schema: ClassSchema | None) -> None:
         if "__pydantic_core_schema__" in vars(type(node.value)):
             schema = schema_of(type(node.value))
         _enter(node, data, schema)
         if data is None or not node.parts:
             return
-        holder = Holder(node, data, schema, outer, self._contents)
-        match = trace if self._is_read else compare
-        unpaired: dict[type, dict[Path, Node]] = defaultdict(dict)
-        for path, record in holder.records.items():
-            if record.stored is None:
-                unpaired[type(record.value)][path] = record
-        for kind, records in unpaired.items():
-            objects = holder.objects_beside(records)
-            objects = {path: v for path, v in objects.items() if id(v) not in self._claimed}
-            if objects:
-                pairs, guesses = match(holder, kind, records, objects)
-                if guesses and not hazards.is_strict():
-                    self.has_guessed = True
-                    pairs |= guesses
-                for path, source in pairs.items():
-                    records[path].stored = objects[source]
-                    records[path].is_paired_by_content = True
-                    self._claimed.add(id(objects[source]))
-            if any(each.stored is None for each in records.values()):
-                self.contested.update(map(id, objects.values()))
-        for record in holder.records.values():
-            self._pair_by_content(record, record.stored, schema, holder)
+        trace = Trace(node, data, schema, self._claimed)
+        guesses = {} if hazards.is_strict() else trace.guesses
+        self.has_guessed |= bool(guesses)
+        for record, stored in (trace.pairs | guesses).items():
+            record.stored = stored
+            record.is_paired_by_content = True
+            self._claimed.add(id(stored))
+        if any(each.stored is None for each in trace.untraced()):
+            self.contested.update(map(id, trace.free_objects()))
+        for record in records_inside(node).values():
+            self._pair_by_content(record, record.stored, schema)
 
     def _claim_numbers(self, node: Node, twin: Node, claims: dict[int, list[Node]]) -> None:
         number = getattr(twin.value, models.NUMBER, None)

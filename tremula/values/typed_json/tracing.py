@@ -1,309 +1,174 @@
-"""Trace the records that a user's function has constructed, by running it again (ADR 0100).
+"""Trace the records that a user's function has constructed to their stored objects (ADR 0100).
 
-The function does not say from which stored object it has made a record. `trace` gives it other
-input, and evidence.py weighs the results. The trials depart from the stored value step by step,
-and end once the records are paired: the same objects, another order, each one alone, and none.
+The function does not say from which object it has made a record. So the records of each container
+are compared with its stored objects (evidence.py). The rest are compared across all containers of
+the record around them, because the function may have moved them from one to another.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
-from functools import cached_property, partial
-from typing import Any, Final, NamedTuple
+from functools import lru_cache
+from typing import Any, Final
 
 from tremula.values.typed_json import models
-from tremula.values.typed_json.decoding import decode_inside
-from tremula.values.typed_json.evidence import (
-    Evidence,
-    Pairs,
-    Rows,
-    changed_fields,
-    origins_of,
-    places_in_containers,
-)
+from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS, encode
+from tremula.values.typed_json.evidence import Row, match, simplify
 from tremula.values.typed_json.records import is_model
-from tremula.values.typed_json.shapes import ClassSchema, Path, item_at
-from tremula.values.typed_json.trees import (
-    Contents,
-    Node,
-    Row,
-    members_of,
-    records_inside,
-    tree_of,
-)
+from tremula.values.typed_json.shapes import MISSING, ClassSchema, Path, item_at, schema_of
+from tremula.values.typed_json.trees import Node, key_name, members_of, nearest_records
 
-FAILURES: Final = (Exception, SystemExit)  # with which a validator may reject its input
-_REREADS_MAX: Final = 64  # times the size of a record's JSON, to keep the cost linear
+Objects = dict[Node, dict[str, Any]]  # the stored object of each record
 
-Reader = Callable[[Any], Node]  # constructs a record from JSON, and may raise anything
+_IN_LIST: Final = "*"  # stands for any index, since a list may have been sorted
+_column_name: Final = lru_cache(1024)(simplify)  # a nested record may have aliases in camel case
 
 
-class Match(NamedTuple):
-    """The stored objects of records."""
+class Trace:
+    """Finds the objects of the unpaired records in the fields of one paired record."""
 
-    pairs: Pairs
-    guesses: Pairs  # by place, for records of which nothing is known
+    def __init__(self, holder: Node, data: Any, schema: ClassSchema | None, claimed: set[int]):
+        """`claimed` has the identities of the objects whose records are known."""
+        self.pairs: Objects = {}
+        self.guesses: Objects = {}
+        self._schema = schema
+        self._candidates: dict[int, dict[str, Any]] = {}  # the objects that are still free
+        self._records: list[Node] = []
+        fields = {}
+        for name, part in holder.parts.items():
+            records = nearest_records(part)
+            unpaired = {path: each for path, each in records.items() if each.stored is None}
+            if unpaired:
+                item = item_at(data, _locate(holder, data, name))
+                fields[part] = item
+                self._records += unpaired.values()
+                for depth in set(map(len, unpaired)):
+                    found = _objects_at(item, depth)
+                    self._candidates |= {id(v): v for v in found if id(v) not in claimed}
+        if self._candidates:
+            self._compare_container(list(fields), list(fields.values()), fields)
+            self._compare(self.untraced(), self.free_objects(), self.guesses)
+            self._keep_free_guesses()
 
+    def untraced(self) -> list[Node]:
+        return [each for each in self._records if each not in self.pairs]
 
-def compare(
-    holder: Holder, kind: type, records: dict[Path, Node], objects: dict[Path, Any]
-) -> Match:
-    """Pair records with the objects that a serializer has made of them."""
-    evidence = _evidence(holder, kind, records, objects)
-    pairs = evidence.by_fields(evidence.stored)
-    return Match(pairs, evidence.by_place(holder.places(), pairs, evidence.stored))
+    def free_objects(self) -> list[dict[str, Any]]:
+        return list(self._candidates.values())
 
-
-def trace(holder: Holder, kind: type, records: dict[Path, Node], objects: dict[Path, Any]) -> Match:
-    """Pair records with the objects from which a function has constructed them."""
-    evidence = _evidence(holder, kind, records, objects)
-    if evidence.is_evident():
-        return Match({path: path for path in records}, {})
-    again = holder.read_keeping_strings()
-    if again.keys() >= records.keys():
-        again = {path: again[path] for path in records}
-        rows = holder.contents.rows(again)
-        evidence.ignore(changed_fields(evidence.records, rows))  # random values
-        if all(evidence.records[path].items() <= rows[path].items() for path in rows):
-            records = again
-    evidence.origins = origins_of({path: each.members for path, each in records.items()}, objects)
-    if evidence.records == evidence.stored and (pairs := evidence.by_content()):
-        return Match(pairs, evidence.by_place(holder.places(), pairs, evidence.stored))
-    return _by_trials(holder, kind, evidence, objects)
-
-
-def _evidence(
-    holder: Holder, kind: type, records: dict[Path, Node], objects: dict[Path, Any]
-) -> Evidence:
-    stored: Rows = {}
-    for path, data in objects.items():
-        try:
-            stored[path] = holder.contents.row(_decode_copy(kind, holder.schema, data))
-        except FAILURES:  # it is of another class, or a validator has to convert it first
-            stored[path] = {"": path}
-    numbers = {
-        name
-        for path, each in records.items()
-        for name, item in each.members.items()
-        if isinstance(item, int | float | Decimal) and not holder.has_set(path)
-    }
-    return Evidence(holder.contents.rows(records), stored, numbers, [])
-
-
-def _by_trials(holder: Holder, kind: type, evidence: Evidence, objects: dict[Path, Any]) -> Match:
-    def read_moved(moves: Pairs) -> Rows:
-        with suppress(*FAILURES):
-            found = holder.read_with({new: objects[old] for new, old in moves.items()})
-            return holder.contents.rows(found)
-        return {}
-
-    # Two records would follow every order even if the function reversed them.
-    is_one_container = len({path[:-1] for path in objects}) == 1
-    if is_one_container and len(objects) > 2 and (pairs := evidence.by_order(read_moved)):
-        return Match(pairs, {})
-    images, added = _images(holder, kind, objects, may_add=not evidence.origins)
-    equal = evidence.set_aside(added)
-    images = {path: row for path, row in images.items() if path in evidence.stored}
-    pairs = evidence.by_fields(images) if images else evidence.by_content()
-    if len(pairs) < len(evidence.records):
-        if images:
-            evidence.ignore(changed_fields(evidence.records, images))  # running numbers
-        ordered = evidence.by_order(read_moved)
-        if pairs.items() <= ordered.items():
-            pairs = ordered
-    guesses = evidence.by_place(holder.places(), pairs, images or evidence.stored)
-    return Match(pairs | equal, guesses if images else evidence.unless_sorted(guesses, read_moved))
-
-
-def _images(
-    holder: Holder, kind: type, objects: dict[Path, Any], *, may_add: bool
-) -> tuple[Rows, list[Row]]:
-    """Return what each object alone becomes, and the records that come from no object."""
-    try:
-        results = {
-            path: [holder.contents.row(each) for each in made if type(each.value) is kind]
-            for path, made in holder.read_each(objects)
-        }
-    except FAILURES:  # as when a validator requires a certain record
-        return {}, []
-    # A record may be a placeholder, or an addition, only if it results from each of them.
-    common: dict[Any, list[Row]] = {}
-    for path, rows in results.items():
-        common[path[0]] = [row for row in common.get(path[0], rows) if row in rows]
-    added = []
-    if may_add and any(common.values()):
-        added = list(map(holder.contents.row, holder.read_without(objects)))
-    own = {path: [row for row in rows if row not in added] for path, rows in results.items()}
-    if any(len(rows) > 1 for rows in own.values()):
-        return {}, added
-    return {path: rows[0] for path, rows in own.items() if rows}, added
-
-
-class Holder:
-    """A record with others inside, which can be read again with its objects rearranged."""
-
-    def __init__(
-        self,
-        node: Node,
-        data: Any,
-        schema: ClassSchema | None,
-        outer: Holder | None,
-        contents: Contents,
+    def _compare_container(
+        self, parts: list[Node], items: list[Any], places: dict[Node, Any], *, is_set: bool = False
     ) -> None:
-        self.schema = schema
-        self.records = records_inside(node)
-        self._node = node
-        self._data = data
-        self._outer = outer
-        self.contents = contents
-        self._size_read = 0
+        records = [each for each in parts if each.is_record]
+        # The others have no place to keep if a known record has left its own.
+        is_in_order = all(n.stored is None or n.stored is places.get(n) for n in records)
+        self._compare(
+            [each for each in records if each.stored is None],
+            [each for each in items if id(each) in self._candidates],
+            None if is_set else places if is_in_order else {},
+        )
+        for part in parts:
+            if not part.is_record:
+                data = places.get(part)
+                stored = [data] if models.is_root(part.value) else [*members_of(data).values()]
+                self._compare_container(
+                    [*part.parts.values()],
+                    stored,
+                    _places(part, data),
+                    is_set=isinstance(part.value, set | frozenset),
+                )
 
-    def has_set(self, path: Path) -> bool:
-        """Whether a record is in a set, where it has no place to keep."""
-        node = self._node.parts[path[0]]
-        for step in path[1:-1]:
-            node = node.parts.get(step, node)
-        return isinstance(node.value, set | frozenset)
+    def _compare(self, records: list[Node], objects: list[Any], places: Objects | None) -> None:
+        if not (records and objects):
+            return
+        indexes = {id(data): index for index, data in enumerate(objects)}
+        placed = [id((places or {}).get(each)) for each in records]
+        found = match(
+            [_row(each.members, each.parts) for each in records],
+            [_row(each, {}) for each in self._by_field_names(objects, records)],
+            {record: indexes[data] for record, data in enumerate(placed) if data in indexes},
+            is_ordered=places is not None,
+        )
+        for record, index in found.pairs.items():
+            self.pairs[records[record]] = self._candidates.pop(id(objects[index]))
+        self.guesses |= {records[n]: objects[index] for n, index in found.guesses.items()}
 
-    def objects_beside(self, records: dict[Path, Node]) -> dict[Path, Any]:
-        """Return the stored objects of the fields that have these records."""
-        objects: dict[Path, Any] = {}
-        for name, depth in dict.fromkeys((path[0], len(path)) for path in records):
-            objects.update(_objects_at(item_at(self._data, self._locate(name)), depth, (name,)))
+    def _keep_free_guesses(self) -> None:
+        self.guesses = {
+            record: data
+            for record, data in self.guesses.items()
+            if record not in self.pairs and id(data) in self._candidates
+        }
+
+    def _by_field_names(self, objects: list[Any], records: list[Node]) -> list[Any]:
+        """Return objects with the values of aliases under the names of their fields."""
+        for kind in dict.fromkeys(type(each.value) for each in records):
+            schema = schema_of(kind) if "__pydantic_core_schema__" in vars(kind) else self._schema
+            shape = schema.of_record(kind) if schema else None
+            if shape and shape.has_aliases:
+                objects = [
+                    data | {name: item_at(data, path) for name, path in shape.locate(data).items()}
+                    for data in objects
+                ]
         return objects
 
-    def places(self) -> Pairs:
-        """Return the object in the place of each record, where the paired ones have kept theirs."""
-        objects = self.objects_beside(self.records)
-        places = places_in_containers(self.records, objects)
-        moved = set()
-        for path, place in places.items():
-            stored = self.records[path].stored
-            if self.has_set(path) or not (stored is None or stored is objects[place]):
-                moved.add(path[:-1])
-        return {path: place for path, place in places.items() if path[:-1] not in moved}
 
-    def read_with(self, items: dict[Path, Any]) -> dict[Path, Node]:
-        """Return the records that result if some of the JSON is replaced."""
-        if self._size_read > self._size_max:
-            raise ValueError("read too often")
-        located = {(*self._locate(path[0]), *path[1:]): item for path, item in items.items()}
-        data = _replaced(self._data, located)
-        self._size_read += len(repr(data))
-        return records_inside(self._reader(data))
+def _row(members: Mapping[Any, Any], parts: Mapping[Any, Node]) -> Row:
+    """Return the scalars of an object, or of a record with the snapshots of its parts."""
+    row: Row = {}
 
-    def read_keeping_strings(self) -> dict[Path, Node]:
-        """Return the records of a read in which the stored strings keep their identity."""
-        token = models.KEEPS_STRINGS.set(True)
-        try:
-            return self.read_with({})
-        except FAILURES:
-            return {}
-        finally:
-            models.KEEPS_STRINGS.reset(token)
+    def add(path: Path, item: Any, part: Node | None) -> None:
+        if part and models.is_root(part.value):
+            add(path, part.members["root"], part.parts.get("root"))
+        elif part or type(item) in (list, dict):
+            is_list = isinstance(item, COLLECTIONS)
+            for step, inner in (part.members if part else members_of(item)).items():
+                name = _IN_LIST if is_list else _column_name(key_name(step))
+                add((*path, name), inner, part.parts.get(step) if part else None)
+        elif _IN_LIST not in path:
+            row[path] = _scalar(item)
+        elif type(item) is str:
+            row[*path, simplify(item)] = "present"
 
-    def read_without(self, objects: dict[Path, Any]) -> list[Node]:
-        """Return the records that a function adds to containers without these objects."""
-        empty: dict[Path, Any] = {
-            path[:1]: [] if isinstance(path[1], int) else {} for path in objects if path[1:]
-        }
-        with suppress(*FAILURES):
-            return [record for path, record in self.read_with(empty).items() if path[:1] in empty]
-        return []
-
-    def read_each(self, objects: dict[Path, Any]) -> Iterator[tuple[Path, list[Node]]]:
-        """Yield the records that each object results in without the others."""
-        fields = {path[0]: path for path in objects}
-        for path, stored in objects.items():
-            if self._size_read > self._size_max // 2:  # the rest is for other evidence
-                raise ValueError("read too often")
-            try:
-                made = self._read_alone(stored, path, fields.values())
-            except FAILURES:  # the length may be fixed
-                found = self.read_with(dict.fromkeys(objects, stored))
-                made = [found[place] for place in found if place[0] == path[0]][:1]
-            yield path, made
-
-    def _read_alone(self, stored: Any, path: Path, others: Iterable[Path]) -> list[Node]:
-        """The object fills the other fields of its class too, because a function may swap them."""
-        found = self.read_with({each[:1]: _only(stored, each[1:]) for each in (*others, path)})
-        return [record for place, record in found.items() if place[0] == path[0]]
-
-    @cached_property
-    def _reader(self) -> Reader:
-        """Its own class, or the record around it if a function there has changed it."""
-        own = partial(_decode_copy, self._node.hint or type(self._node.value), self.schema)
-        outer = self._outer
-        if outer is None:
-            return own
-        with suppress(*FAILURES):
-            if self.contents.of(own(self._data)) == self.contents.of(self._node):
-                return own
-
-        def read_inside(data: Any) -> Node:
-            others = outer._fields[type(self._node.value)].values()
-            (record,) = outer._read_alone(data, outer._paths[id(self._data)], others)
-            return record
-
-        return read_inside
-
-    @cached_property
-    def _paths(self) -> dict[int, Path]:
-        return {id(stored): path for path, stored in self.objects_beside(self.records).items()}
-
-    @cached_property
-    def _fields(self) -> dict[type, dict[Any, Path]]:
-        """For each class, the path of one stored record in each field."""
-        fields: dict[type, dict[Any, Path]] = defaultdict(dict)
-        for record in self.records.values():
-            if path := self._paths.get(id(record.stored)):
-                fields[type(record.value)][path[0]] = path
-        return fields
-
-    @cached_property
-    def _size_max(self) -> int:
-        return _REREADS_MAX * len(repr(self._data))
-
-    def _locate(self, name: Any) -> Path:
-        node = self._node
-        if not node.is_record:  # a RootModel
-            return ()
-        if node.shape is None:
-            return (name,)
-        return node.shape.locate(self._data).get(name) or (_former_name(node, name),)
+    for name, item in members.items():
+        if type(item) in SCALARS:
+            row[(_column_name(name),)] = item
+        elif item is not MISSING:
+            add((_column_name(name),), item, parts.get(name))
+    return row
 
 
-def _decode_copy(kind: type, schema: ClassSchema | None, data: Any) -> Node:
-    return tree_of(decode_inside(copy_json(data), kind, schema))
+def _scalar(item: Any) -> Any:
+    """Return a value as JSON has it, if that is a scalar."""
+    if type(item) in SCALARS or (isinstance(item, Decimal) and item.is_finite()):
+        return item
+    with suppress(TypeError, ValueError):
+        item = encode(item)
+    return item if type(item) in SCALARS else str(item)
 
 
-def copy_json(data: Any) -> Any:
-    """Copy the containers of JSON data, which a constructor may change."""
-    if type(data) is dict:
-        return {name: copy_json(item) for name, item in data.items()}
-    return list(map(copy_json, data)) if type(data) is list else data
+def _places(container: Node, data: Any) -> dict[Node, Any]:
+    """Return the stored item under the key or at the index of each part of a container."""
+    items = members_of(data)
+    if models.is_root(container.value):
+        items = {"root": data}
+    elif isinstance(container.value, Mapping) and items.keys() >= {*map(key_name, container.parts)}:
+        items = {key: items[key_name(key)] for key in container.parts}
+    elif len(items) == len(container.members):
+        items = dict(zip(container.members, items.values(), strict=True))
+    else:
+        return {}
+    return {part: items[step] for step, part in container.parts.items()}
 
 
-def _only(stored: Any, path: Path) -> Any:
-    """Return the containers on a path, with one object in them."""
-    for step in reversed(path):
-        stored = [stored] if isinstance(step, int) else {step: stored}
-    return stored
-
-
-def _replaced(data: Any, items: dict[Path, Any]) -> Any:
-    if () in items:
-        return items[()]
-    inner: dict[Any, dict[Path, Any]] = defaultdict(dict)
-    for path, item in items.items():
-        inner[path[0]][path[1:]] = item
-    copy = data.copy()
-    for step, group in inner.items():
-        copy[step] = _replaced(data[step], group)
-    return copy
+def _locate(holder: Node, data: Any, name: str) -> Path:
+    if not holder.is_record:  # a RootModel
+        return ()
+    if holder.shape is None:
+        return (name,)
+    return holder.shape.locate(data).get(name) or (_former_name(holder, name),)
 
 
 def _former_name(node: Node, name: str) -> str:
@@ -318,9 +183,9 @@ def _former_name(node: Node, name: str) -> str:
     return nested[0] if len(nested) == 1 else name
 
 
-def _objects_at(data: Any, depth: int, path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    if len(path) < depth:
-        for step, item in members_of(data).items():
-            yield from _objects_at(item, depth, (*path, step))
+def _objects_at(data: Any, depth: int) -> Iterator[dict[str, Any]]:
+    if depth:
+        for item in members_of(data).values():
+            yield from _objects_at(item, depth - 1)
     elif isinstance(data, dict):
-        yield path, data
+        yield data

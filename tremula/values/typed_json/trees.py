@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Hashable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from decimal import Decimal
 from typing import Any, Final
 
 from tremula.values.typed_json import models
@@ -13,8 +14,6 @@ from tremula.values.typed_json.records import has_equality, is_model, stored_fie
 from tremula.values.typed_json.shapes import Path, Shape
 
 _CONTAINERS: Final = (*COLLECTIONS, Mapping)
-
-Row = dict[str, Hashable]  # the content of each field of a record
 
 
 @dataclass(slots=True, eq=False)
@@ -30,7 +29,6 @@ class Node:
     stored: dict[str, Any] | None = None  # the JSON object of a record, once it is paired
     shape: Shape | None = None  # the names in that object, if pydantic has chosen them
     is_paired_by_content: bool = False  # so a function may have made it from another object
-    hint: Any = None  # of a generic dataclass, with its arguments
 
     def walk(self) -> list[Node]:
         nodes = [self]
@@ -123,18 +121,15 @@ class Contents:
             row.pop(name, None)
         return frozenset(row.items())
 
-    def row(self, node: Node) -> Row:
+    def row(self, node: Node) -> dict[Any, Hashable]:
         return {
             step: self.of(node.parts[step]) if step in node.parts else self._of_leaf(item)
             for step, item in node.members.items()
             if (type(node.value), step) not in self.varying
         }
 
-    def rows(self, nodes: dict[Path, Node]) -> dict[Path, Row]:
-        return {path: self.row(each) for path, each in nodes.items()}
-
     def _of_leaf(self, value: Any) -> Hashable:
-        if type(value) in SCALARS:
+        if type(value) in SCALARS or (isinstance(value, Decimal) and value.is_finite()):
             return (value,)
         if _is_composite(value):  # it closes a cycle
             return None

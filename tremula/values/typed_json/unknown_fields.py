@@ -12,7 +12,6 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextvars import Context, copy_context
 from dataclasses import dataclass
-from types import GenericAlias
 from typing import Any, NamedTuple
 
 from tremula.values.exact_json import Number
@@ -22,7 +21,6 @@ from tremula.values.typed_json.encoding import COLLECTIONS
 from tremula.values.typed_json.pairing import Pairing, guess_by_position
 from tremula.values.typed_json.records import is_model, stored_fields
 from tremula.values.typed_json.shapes import ClassSchema, Path, Shape, schema_of
-from tremula.values.typed_json.tracing import copy_json
 from tremula.values.typed_json.trees import (
     Node,
     key_name,
@@ -68,7 +66,6 @@ class Finder:
     def __init__(self) -> None:
         self._unknown: dict[int, Unknown] = {}
         self._decoded: list[tuple[Any, Any]] = []  # records with their JSON
-        self._hints: dict[int, GenericAlias] = {}  # by the identity of a generic dataclass
         self._is_incomplete = False
         self._has_guessed = False
         self._has_converted = False  # a `__post_init__` has made records of other data
@@ -134,7 +131,6 @@ class Finder:
         nodes = [node for node in tree.walk() if node.is_record]
         for node in nodes:
             node.stored = stored.get(id(node.value))
-            node.hint = self._hints.get(id(node.value))
         made = [node for node in nodes if node.stored is None]
         if not made:
             return
@@ -147,20 +143,15 @@ class Finder:
             if node.stored is not None and node.is_paired_by_content:
                 self._note(node.value, node.stored, node.shape, node.extra, is_inherited=True)
         untraced = {type(node.value) for node in made if node.stored is None}
-        self._is_incomplete |= self._has_converted and bool(untraced)
+        self._is_incomplete |= self._has_converted and bool(pairing.contested)
         for source, reader in readers.items():
             if lost := self._unknown.get(reader):
                 self._is_incomplete |= source in pairing.contested or type(lost.record) in untraced
 
-    def _on_record(
-        self, record: Any, data: Any, shape: Shape | None, arguments: tuple[Any, ...]
-    ) -> None:
+    def _on_record(self, record: Any, data: Any, shape: Shape | None) -> None:
         """Hot path."""
-        if arguments:
-            self._hints[id(record)] = GenericAlias(type(record), arguments)
         if not self._context:
             self._context = copy_context()
-            self._context.run(ON_RECORD.set, None)  # pairing decodes too
         self._decoded.append((record, data))
         if not is_model(type(record)):
             self._note(record, data, shape)
@@ -175,7 +166,7 @@ class Finder:
         if not (is_suspect or _has_undeclared_record(tree, schema.root)):
             return
         if schema.reads_in_place or not records_inside(tree):
-            self._context.run(self._note_model, tree, data)
+            self._note_model(tree, data)
         elif Counter(_names_held(tree, schema)) != Counter(_names_held(tree_of(data), schema)):
             self._postponed.append((tree, data))
             self._likely_names += _likely_names(tree_of(record), data, schema)
@@ -256,9 +247,15 @@ def _detach(data: Any, present: set[int]) -> None:
     if type(data) in (list, dict) and id(data) not in present:
         for step, item in members_of(data).items():
             if id(item) in present:
-                data[step] = copy_json(item)
+                data[step] = _copy_json(item)
             else:
                 _detach(item, present)
+
+
+def _copy_json(data: Any) -> Any:
+    if type(data) is dict:
+        return {name: _copy_json(item) for name, item in data.items()}
+    return list(map(_copy_json, data)) if type(data) is list else data
 
 
 def _likely_names(model: Node, data: Any, schema: ClassSchema) -> Iterator[FieldName]:
