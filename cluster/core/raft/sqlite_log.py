@@ -46,6 +46,7 @@ _DISK_ERRORS = (
     apsw.BusyError,
     OSError,
 )
+_REPLACE_ADVICE = "Follow docs/runbooks/replace-node.md"
 
 
 class _WalSize:
@@ -134,10 +135,10 @@ class SqliteLog(LogStore):
                 connection.close(True)
             if isinstance(error, apsw.BusyError):
                 raise StorageFailed(str(path), LOCKED) from error
-            if isinstance(error, _DISK_ERRORS):
+            if isinstance(error, _DISK_ERRORS) and not _is_damage(error):
                 raise StorageFailed(str(path), str(error)) from error
             if isinstance(error, apsw.Error | KeyError | TypeError | ValueError):
-                raise CorruptLog(str(path), str(error) or type(error).__name__) from error
+                raise CorruptLog(str(path), _describe(error)) from error
             raise
 
     def preallocate(self) -> None:
@@ -196,7 +197,7 @@ class SqliteLog(LogStore):
         try:
             self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         except apsw.Error as error:
-            raise StorageFailed(self._path, str(error)) from error
+            raise self._failure_of(error) from error
 
     def reset(self, base: LogEntry) -> None:
         self.finish_commit()
@@ -250,7 +251,7 @@ class SqliteLog(LogStore):
                 if has_frames and self._failure is None:
                     self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
         except apsw.Error as error:
-            raise StorageFailed(self._path, str(error)) from error
+            raise self._failure_of(error) from error
 
     def _store_meta(self, name: str, value: MetaValue) -> None:
         self._stored_meta[name] = value
@@ -266,10 +267,10 @@ class SqliteLog(LogStore):
         self._chain = self._chain_at(index - 1)
 
     def _delete_before(self, base: int, rows_max: int, bytes_max: int) -> None:
-        rows: Any = self._connection.execute(
+        rows = self._read(
             "SELECT idx, length(command) FROM entries WHERE idx < ? ORDER BY idx LIMIT ?",
             (base, rows_max),
-        ).fetchall()
+        )
         until, size = 0, 0
         for index, length in rows:
             size += length
@@ -286,11 +287,16 @@ class SqliteLog(LogStore):
         self._insert(base)
 
     def _chain_at(self, index: int) -> int:
-        row: Any = self._connection.execute(
-            "SELECT chain FROM entries WHERE idx = ?", (index,)
-        ).fetchone()
-        assert row is not None, "an entry of the log, or the one before its base, is on the disk"
-        return int(row[0])
+        rows = self._read("SELECT chain FROM entries WHERE idx = ?", (index,))
+        assert rows, "an entry of the log, or the one before its base, is on the disk"
+        return int(rows[0][0])
+
+    def _read(self, query: str, bindings: tuple[int, ...]) -> list[Any]:
+        """Run a query of a commit."""
+        try:
+            return self._connection.execute(query, bindings).fetchall()
+        except apsw.Error as error:
+            raise self._failure_of(error) from error
 
     def _write(self, statement: str, bindings: tuple[bytes | MetaValue, ...]) -> None:
         # A failure may have ended the transaction, so a later statement would commit on its own.
@@ -299,12 +305,31 @@ class SqliteLog(LogStore):
         try:
             self._cursor.execute(statement, bindings)
         except apsw.Error as error:
-            self._failure = str(error)
-            raise StorageFailed(self._path, str(error)) from error
+            raise self._failure_of(error) from error
+
+    def _failure_of(self, error: apsw.Error) -> StorageFailed:
+        """Refuse further writes. A restart may not find damage in rows below the base."""
+        self._failure = str(error)
+        if _is_damage(error):
+            self._failure = f"it is corrupt: {_describe(error)}. {_REPLACE_ADVICE}"
+        return StorageFailed(self._path, self._failure)
 
 
 _INSERT = "INSERT INTO entries VALUES(?, ?, ?, ?)"
 _SET_META = "INSERT OR REPLACE INTO meta VALUES(?, ?), ('check', ?)"
+
+
+def _is_truncated(error: Exception) -> bool:
+    """SQLite reports a large entry that lies past the end of the file as an I/O error."""
+    return getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_SHORT_READ
+
+
+def _is_damage(error: Exception) -> bool:
+    return isinstance(error, apsw.CorruptError | apsw.NotADBError) or _is_truncated(error)
+
+
+def _describe(error: Exception) -> str:
+    return "it is truncated" if _is_truncated(error) else str(error) or type(error).__name__
 
 
 def _read_meta(connection: apsw.Connection, path: str) -> dict[str, MetaValue]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import apsw
@@ -198,6 +200,41 @@ def rows(log: SqliteLog, path: Path) -> int:
     connection.close()
     assert isinstance(count, int)
     return count
+
+
+def test_a_truncated_large_entry_is_no_disk_error(tmp_path: Path) -> None:
+    """Only a corrupt log gets the advice to replace its node. The WAL has the former size."""
+    path = tmp_path / "raft.db"
+    SqliteLog.create(path)
+    with closing(SqliteLog.open(path)) as log:
+        log.append(LogEntry(bytes(50_000), 2, 1))
+        log.commit()
+    killed = tmp_path / "killed"
+    with closing(SqliteLog.open(path)) as log:
+        log.append(LogEntry(bytes(50_000), 3, 1))
+        log.commit()
+        shutil.copytree(tmp_path, killed)
+    os.truncate(killed / "raft.db", 30_000)
+    with pytest.raises(CorruptLog, match="it is truncated"):
+        SqliteLog.open(killed / "raft.db")
+
+
+def test_damage_below_the_base_names_the_runbook(tmp_path: Path) -> None:
+    """A start does not read those rows, so each one would end at the next sweep."""
+    path = tmp_path / "raft.db"
+    SqliteLog.create(path)
+    with closing(SqliteLog.open(path)) as log:
+        for index in range(2, 60):
+            log.append(LogEntry(f"entry {index:03}".encode() * 100, index, 1))
+        log.compact(50)
+        log.commit()
+    with path.open("r+b") as file:
+        file.seek(file.read().index(b"entry 020") // 4096 * 4096)
+        file.write(bytes(4096))
+    with closing(SqliteLog.open(path)) as log:
+        log.sweep(100)
+        with pytest.raises(StorageFailed, match=r"it is corrupt.*runbooks/replace-node"):
+            log.commit()
 
 
 def test_an_unfinished_sweep_resumes_after_a_restart(tmp_path: Path) -> None:
