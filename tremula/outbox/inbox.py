@@ -6,7 +6,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol
 
 from tremula.errors import LimitExceeded
-from tremula.events.ancestry import event_id
+from tremula.events.ancestry import event_id, report_id_in_veto_rule
 from tremula.events.event import Event
 from tremula.limits.keys import INBOX_ID_BYTES_MAX
 from tremula.outbox.connections import insert
@@ -50,8 +50,7 @@ def _record_id(source: Any, event: Event | None) -> str:
     if hasattr(source, "deliveries"):
         if event is None and len(source.deliveries) > 1:
             raise TypeError("a batch may differ when it is retried: pass each of context.events")
-        own_id = source.event_id if event is None else event_id(source.cluster_id, event.revision)
-        return f"{source.handler}/{own_id}"
+        return f"{source.handler}/{event_id(source.cluster_id, _revision(event or source.event))}"
     if hasattr(source, "delivery"):
         return _timed_id("job", source.delivery.event)  # without its queue, which can change
     raise TypeError(
@@ -71,4 +70,10 @@ def _warn_of_shared_records() -> None:
 
 def _timed_id(scope: str, event: Event) -> str:
     """A rebuilt cluster repeats revisions, but at other times. A restore keeps both."""
-    return f"{scope}/{event.revision}@{event.wall_ms}"
+    return f"{scope}/{_revision(event)}@{event.wall_ms}"
+
+
+def _revision(event: Event) -> int:
+    if not event.revision:
+        report_id_in_veto_rule()
+    return event.revision

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from tremula.effects import Effect
-from tremula.events.ancestry import event_id
+from tremula.events.ancestry import event_id, report_id_in_veto_rule
 from tremula.events.decoded import Event
 from tremula.groups.barrier import Barrier
 from tremula.runtime.api import write_back
@@ -307,11 +307,7 @@ class HookContext:
     def event_id(self) -> str:
         """An id that is the same for every attempt on every node, for deduplication elsewhere."""
         if self.delivery.is_proposed:
-            hazards.report(
-                "id_in_veto_rule",
-                "a veto rule reads context.event_id, which is the same for all writes, because"
-                " they are not committed yet: decide from the write and from context.store",
-            )
+            report_id_in_veto_rule()
         return event_id(self.cluster_id, self.revision)
 
     def content(self) -> Any:

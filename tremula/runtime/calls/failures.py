@@ -18,6 +18,7 @@ from tremula.runtime.calls.outcomes import Failed
 from tremula.runtime.calls.tracebacks import error_line, full_traceback
 from tremula.runtime.tasks.callables import NotRun, errors_in, is_wrong_loop
 from tremula.values.encoding import keep_tail
+from tremula.values.hazards import HazardError
 
 _ERRORS_SHOWN: Final = 5  # per exception group
 _NO_DEBUGGER: Final = (
@@ -44,7 +45,7 @@ def failure_of(
         keep_tail("; ".join(texts), ERROR_BYTES_MAX),
         final=isinstance(first, Veto) or all(isinstance(each, GiveUp) for each in errors),
         retry_in_ms=retry_delay_ms(error),
-        did_not_run=isinstance(first, NotRun),
+        did_not_run=isinstance(first, NotRun | HazardError),
         quoted=first.response if isinstance(first, Refused) else "",
         traceback="" if isinstance(first, GiveUp | TryAgain | NotRun) else full_traceback(error),
         cause=error,

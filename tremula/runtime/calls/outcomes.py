@@ -65,7 +65,7 @@ class Failed:
     retry_after_ms: int | None = None  # the minimum delay before the next attempt
     hold_handler_ms: int | None = None  # pause the whole handler this long; 0 means breaker_open_ms
     exchange: Exchange | None = None  # webhooks only
-    did_not_run: bool = False  # the function returned its work instead of doing it
+    did_not_run: bool = False  # it returned its work instead of doing it, or `strict` stopped it
     quoted: str = ""  # the part of `error` that is a command's stderr or a receiver's response
     never_blocks: bool = False  # no change can make it succeed, so `block` dead-letters it too
     reads: Sequence[Any] = field(default=(), compare=False)  # through the store

@@ -82,7 +82,7 @@ class _Evidence:
         changed = [index for index, item in stored.items() if item not in made]
         spellings = _grouped((_normal_form(item), item) for item in made) if changed else {}
         for index in changed:
-            if len(found := spellings.get(_normal_form(stored[index]), ())) == 1:
+            if len(found := spellings.get(_normal_form(stored[index]), [])) == 1:
                 stored[index] = self._objects[index][name] = found[0]
 
     def _by_content(self, names: set[Hashable]) -> Pairs:

@@ -9,15 +9,12 @@ from tremula import open_client
 from tremula.errors import Vetoed
 
 RULES = """
-from tremula import HazardError, Veto, hook, put
+from tremula import hook, put
 
 @hook()
 def sign(context, text: str):
     if text == "id":
-        try:
-            context.event_id
-        except HazardError as error:
-            raise Veto(error.kind)
+        print(context.event_id)
     return put(context.key, text + context.store.get("signature", str))
 """
 CONFIG = """
@@ -31,13 +28,14 @@ name = "sign"
 keys = "notes/"
 handler_id = "sign"
 transform = true
+on_failure = "allow"
 timeout = "2s"
 """
 
 
 @pytest.mark.slow
 def test_a_rule_transforms_from_its_store_but_has_no_event_id(tmp_path: Path) -> None:
-    """Its put is no blind write, and its read is no second effect."""
+    """Its put is no blind write, and its read is no second effect. A hazard allows nothing."""
     (tmp_path / "signing.py").write_text(RULES)
     with running_node(tmp_path, CONFIG) as address, open_client(address) as client:
         client.put("signature", ", Ann")
@@ -45,5 +43,5 @@ def test_a_rule_transforms_from_its_store_but_has_no_event_id(tmp_path: Path) ->
         note = client.get("notes/1")
         assert note is not None
         assert note.value == b"Thanks, Ann"
-        with pytest.raises(Vetoed, match="id_in_veto_rule"):
+        with pytest.raises(Vetoed, match="a veto rule reads"):
             client.put("notes/2", "id")
