@@ -1,6 +1,6 @@
 """Apply checkpoints, and emit events about the outcomes of handlers.
 
-    group.checkpoint [group, member, partitions, effects, chains, notes, orders]   for every group
+    group.checkpoint [group, member, partitions, effects, chains, notes, orders, debts]
 
 A checkpoint commits a consumer group's progress, like an offset commit in Kafka. `pubsub` applies
 it, and this module adds what only handlers need. An event is emitted for each event that a handler
@@ -66,7 +66,7 @@ def checkpoint(
     if handler is not None:
         # A hook that follows a key prefix has a feed. Its failed keys are retried instead of
         # becoming dead letters, and `notes` describes its attempts.
-        if apply.version >= key_feeds.SINCE and (feed := key_feeds.find(apply.connection, group)):
+        if feed := _feed_of(apply, group):
             on_keys = KeyCheckpoint(apply, feed, notes or ())
             rules = on_keys if feed.is_exact else None
         # Handlers append items to each partition's row, which `pubsub` does not know: progress past
@@ -75,7 +75,9 @@ def checkpoint(
         partitions, changes = split_changes(apply.version, partitions)
         partitions, records = attempt_log.split_attempts(apply.version, partitions)
     apply.source = sources.of_hook(handler) if handler else sources.of_group(group)
-    outcome = checkpoints.record(apply, group, member, partitions, effects, chains, rules, orders)
+    outcome = checkpoints.record(
+        apply, group, member, partitions, effects, chains=chains, rules=rules, orders=orders
+    )
     apply.source = None
     if isinstance(outcome, Rejection):
         return outcome
@@ -106,6 +108,12 @@ def checkpoint(
     return outcome.refused
 
 
+def _feed_of(apply: Apply, group: str) -> key_feeds.Feed | None:
+    if apply.version < key_feeds.SINCE:
+        return None
+    return key_feeds.find(apply.connection, group)
+
+
 def _completed(changes: list[Any], refused: list[list[Any]], codes: tuple[str, ...]) -> list[Any]:
     """Return the handled changes without those that were returned with one of `codes`."""
     undone = {revision for _, revision, code, _ in refused if code in codes}
@@ -118,7 +126,10 @@ def _completed(changes: list[Any], refused: list[list[Any]], codes: tuple[str, .
 def _emit_outcome(
     apply: Apply, topic: int, group: str, revision: int, details: tuple[Any, ...]
 ) -> None:
-    """Emit an event about the outcome of another event, unless that one is about hooks."""
+    """Emit an event about the outcome of another event, unless that one is about hooks.
+
+    `details` are the fields of `FailedData` or `ExecutedData` from ATTEMPTS on.
+    """
     delivery = _delivery(apply, group, revision)
     if delivery is None or delivery.topic.startswith(HOOK_TOPIC_PREFIX):
         return

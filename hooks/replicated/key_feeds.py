@@ -92,7 +92,6 @@ CREATE INDEX IF NOT EXISTS offered_key_retries
 _FEEDS: Final = "SELECT name, f.*, d.* FROM {} LEFT JOIN key_feed_details AS d ON d.group_id = id"
 _ALL: Final = _FEEDS.format("key_feeds AS f CROSS JOIN consumer_groups ON id = f.group_id")
 _BY_NAME: Final = _FEEDS.format("consumer_groups JOIN key_feeds AS f ON f.group_id = id")
-_DETAILS_AT: Final = 11  # the first field of a `Feed` that is stored in key_feed_details
 
 
 class Feed(NamedTuple):
@@ -183,9 +182,14 @@ class HeldKey(NamedTuple):
         return KeyChange(group, self.revision, self.reason, value, *old, self.failures)
 
 
+_DETAILS_AT: Final = Feed._fields.index("checked_revision")  # the first of key_feed_details
+
+
 def _to_feed(row: Any) -> Feed:
-    has_details = row[_DETAILS_AT] is not None
-    return Feed(*row[:_DETAILS_AT], *(row[_DETAILS_AT + 1 :] if has_details else ()))
+    details_id, *details = row[_DETAILS_AT:]
+    if details_id is None:  # before EXACT_SINCE
+        return Feed(*row[:_DETAILS_AT])
+    return Feed(*row[:_DETAILS_AT], *details)
 
 
 def load_all(connection: apsw.Connection) -> list[Feed]:

@@ -48,6 +48,9 @@ from tremula.values.rejection import Rejection
 
 _CANCELLED: Final = "the job was cancelled: stop working on it"
 _NACKED: Final = "nacked"
+_REVISION: Final = PendingEvent._fields.index("revision")  # for its fields as a plain tuple
+_ALWAYS: Final = 0
+_JOBS_SINCE: Final = 7  # entry version
 
 
 def settle(
@@ -132,7 +135,7 @@ def _apply_verdicts(
     meta = apply.meta
     for revision, token, verdict, argument in items:
         traceparent = traceparents.get(revision)
-        apply.meta = meta if traceparent is None else [*expand_meta(meta)[:4], traceparent]
+        apply.meta = meta if traceparent is None else _with_traceparent(meta, traceparent)
         if verdict == "extend" and leases.is_cancelling(token, revision):
             refused.append([revision, "cancelled", for_entry(apply.version, _CANCELLED)])
             continue
@@ -171,6 +174,11 @@ def _apply_verdicts(
             row.dead_letter(event, argument)
     apply.meta = meta
     return refused
+
+
+def _with_traceparent(meta: Any, traceparent: str) -> list[Any]:
+    actor, correlation_id, causation_id, hops, _ = expand_meta(meta)
+    return [actor, correlation_id, causation_id, hops, traceparent]
 
 
 def _run_again(apply: Apply, row: CompetingGroup, event: PendingEvent, code: str) -> None:
@@ -225,17 +233,25 @@ def _complete_all(
     for token in dict.fromkeys(acks.values()):
         for lease_id, _, blob in active_lease_rows(apply, group.id, member, token):
             events = msgpack.unpackb(blob, use_list=False)
-            left = [event for event in events if acks.get(event[0]) != token]
+            left = [event for event in events if acks.get(event[_REVISION]) != token]
             if len(left) < len(events):
                 tables.rewrite_lease(apply.connection, lease_id, left)
-                found += [each for each in events if acks.get(each[0]) == token] if left else events
+                found += (
+                    [each for each in events if acks.get(each[_REVISION]) == token]
+                    if left
+                    else events
+                )
     group.in_flight -= len(found)
     group.complete_all(found)
     group.store()
     if len(found) == len(acks):
         return []
-    settled = {event[0] for event in found}
-    return [_fenced(apply, *ack) for ack in acks.items() if ack[0] not in settled]
+    settled = {event[_REVISION] for event in found}
+    return [
+        _fenced(apply, revision, token)
+        for revision, token in acks.items()
+        if revision not in settled
+    ]
 
 
 def _fenced(apply: Apply, revision: int, token: int) -> list[Any]:
@@ -375,16 +391,17 @@ def _is_extension(argument: Any) -> bool:
 
 
 _ARGUMENTS: Final[dict[str, tuple[Callable[[Any], bool], str, int]]] = {
-    "ack": (_is_result, "nil or a result", 7),
+    "ack": (_is_result, "nil or a result", _JOBS_SINCE),
     "nack": (
-        _is_nack, f"nil or [delay_ms up to {REDELIVERY_DELAY_MS_MAX} or nil, error or nil]", 3,
+        _is_nack, f"nil or [delay_ms up to {REDELIVERY_DELAY_MS_MAX} or nil, error or nil]",
+        _ALWAYS,
     ),
-    "extend": (_is_extension, f"nil or a lease from {LEASE_MS_MIN} to {LEASE_MS_MAX} ms", 3),
+    "extend": (_is_extension, f"nil or a lease from {LEASE_MS_MIN} to {LEASE_MS_MAX} ms", _ALWAYS),
     "later": (
         lambda argument: is_count(argument) and argument <= REDELIVERY_DELAY_MS_MAX,
-        f"a delay of at most {REDELIVERY_DELAY_MS_MAX} ms", 7,
+        f"a delay of at most {REDELIVERY_DELAY_MS_MAX} ms", _JOBS_SINCE,
     ),
-    "dead": (lambda argument: isinstance(argument, str), "the error", 3),
+    "dead": (lambda argument: isinstance(argument, str), "the error", _ALWAYS),
 }  # fmt: skip
 """For each verdict: the check of its argument, the expected form for an error, and the entry
 version from which the argument may be other than nil."""
@@ -406,9 +423,9 @@ def _parse_effects(
             len(effect) == 2 or is_traced(apply, effect, 3)
         ):
             return malformed("effects: expected a list of [revision, operations]")
-        revision, operations = effect[:2]
-        if len(effect) == 3 and is_count(revision):
-            traceparents[revision] = effect[2]
+        revision, operations, *traceparent = effect
+        if traceparent and is_count(revision):
+            traceparents[revision] = traceparent[0]
             if operations == []:
                 continue
         if not is_count(revision) or revision not in acked:

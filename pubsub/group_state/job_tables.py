@@ -446,8 +446,9 @@ def event_of(connection: apsw.Connection, group: str, job_id: int, *extra: Any) 
         headers = {**(headers or {}), **{f"job-{key}": str(policy[key]) for key in policy}}
     actor, correlation_id, causation_id, _, traceparent = expand_meta(meta)
     return Event(
-        job_id, name, order_key, (payload, content_type, headers, *extra), actor, correlation_id,
-        causation_id, hops, traceparent, submitted_ms,
+        revision=job_id, topic=name, key=order_key, data=(payload, content_type, headers, *extra),
+        actor=actor, correlation_id=correlation_id, causation_id=causation_id, hops=hops,
+        traceparent=traceparent, wall_ms=submitted_ms,
         log_index=0, ordinal=0, size_bytes=len(packed),
     )  # fmt: skip
 

@@ -35,11 +35,14 @@ class WorkerClients:
         self._trio_client = trio_client
         # Threads may race to add one, and all use the first. A fork could inherit a held lock.
         self._blocking: list[Any] = []
-        self._move: Sequence[Any] = ()
-        self._trio_move: Sequence[Any] = ()  # the last one that the trio client has followed
+        self._move: Sequence[Any] | None = None  # the last one of the worker
+        self._trio_move: Sequence[Any] | None = None  # the last that the trio client has followed
 
     def follow(self, move: Sequence[Any]) -> None:
-        """Leave a node that the worker has left, or an idle client would wait for it again."""
+        """Leave a node that the worker has left, or an idle client would wait for it again.
+
+        A *move* is the endpoint that the worker has left, and the one that it has reached.
+        """
         if move != self._move:
             self._move = move
             for client in self._blocking:
@@ -47,7 +50,7 @@ class WorkerClients:
 
     def of_async(self, origin: Origin) -> Any:
         client = self._trio_client()
-        if self._trio_move != self._move:  # only its own event loop may close its link
+        if self._move and self._trio_move != self._move:  # only its own loop may close its link
             self._trio_move = self._move
             client.dispatcher.connector.affinity.replace(*self._move)
             client.dispatcher.follow()

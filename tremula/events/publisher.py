@@ -141,7 +141,7 @@ def _write_committed(event: Event) -> Payload:
     value = data[WriteData.VALUE]
     previous_revision = data[WriteData.PREVIOUS_REVISION]
     captured = data[WriteData.CAPTURE]
-    mode, size, digest = captured[:3] if captured else ("full", len(value), None)
+    mode, size, digest, *_ = captured or ("full", len(value), None)
     text, encoding = (None, None) if value is None else as_text(value)
     return {
         "key": event.key,

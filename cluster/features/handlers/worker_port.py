@@ -117,19 +117,18 @@ class WorkerPort:
         """
         if name != _CHECKPOINT or not arguments[EFFECTS]:
             return await self._node.hooks.submit(name, arguments, actor=actor)
-        # The optional arguments are passed on unchanged.
-        group, member, partitions, units, *chains = arguments
+        group, member, partitions, units, *optional = arguments
         # Wait if the effects write a key that a conflicting transaction has reserved.
         if (delays := self._node.client.delays) is not None and delays.is_on:
             await delays.wait(name, arguments)
         while self._may_work_on(group):
             checked = [*map(self._checked, units)]
-            result = await self._propose([group, member, partitions, checked, *chains])
+            result = await self._propose([group, member, partitions, checked, *optional])
             if isinstance(result, Malformed | LimitExceeded):  # veto rules cannot read an effect
                 if len(units) > 1:
                     return Rejection("too_costly", "halving it finds the invalid effect")
                 refused = _refused(units[0], result)
-                result = await self._propose([group, member, partitions, [refused], *chains])
+                result = await self._propose([group, member, partitions, [refused], *optional])
             if isinstance(result, TremulaError):
                 raise Unavailable(result.message())
             if not (isinstance(result, Rejection) and result.code in _OUTDATED):

@@ -17,18 +17,21 @@ from pubsub.group_state.inheritance import Fold, GroupPosition, slot_of
 from tremula.limits.events import COMPLETIONS_MAX
 
 _LAG_PER_EXCEPTION: Final = 4  # a fold rewrites all exceptions, so many of them make it rarer
+_JOINING_SHARE: Final = 4  # a partition joins another's fold from this part of the usual count
 
 
 def to_fold(work: HandlerWork) -> list[PartitionWork]:
     """Return the partitions whose completions the next checkpoint folds. Hot path."""
-    count_max = max(1, min(work.buffer.limits.completed_ahead_max, COMPLETIONS_MAX // 2) // 2)
+    # Fold halfway to the limit, so that work continues while the fold commits.
+    limit = min(work.buffer.limits.completed_ahead_max, COMPLETIONS_MAX // 2)
+    count_max = max(1, limit // 2)
     if not work.overdue and work.buffer.count_completions() < count_max:
         return []
     able = [each for each in work.partitions.values() if _can_fold(work, each)]
     if not any(_is_due(work, each, count_max) for each in able):
         return []
     # A fold rewrites the exceptions of the whole group, so those that are nearly due join it.
-    return [each for each in able if _is_due(work, each, max(1, count_max // 4))]
+    return [each for each in able if _is_due(work, each, max(1, count_max // _JOINING_SHARE))]
 
 
 def request_lagging(work: HandlerWork) -> None:
@@ -47,7 +50,7 @@ def request_lagging(work: HandlerWork) -> None:
 
 
 def _can_fold(work: HandlerWork, partition: PartitionWork) -> bool:
-    if partition.is_former or partition.is_quiet:
+    if partition.is_former or partition.is_quiet:  # it has moved, or may start no attempts
         return False
     if not work.buffer.can_fold or not work.buffer.waits(partition):
         return False

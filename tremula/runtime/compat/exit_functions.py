@@ -81,7 +81,9 @@ class _Removals:
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         """Abort a remover that is itself an exit function, and note the paths that are opened."""
         if event in _REMOVALS:
-            caller = sys._getframe(2 if event == "shutil.rmtree" else 1)
+            caller = sys._getframe(1)
+            if event == "shutil.rmtree":  # unlike the others, it has a frame of its own
+                caller = caller.f_back or caller
             is_direct = caller.f_code is call_exit_functions.__code__
             is_exit_function = is_direct or _package_of(caller) == "weakref"
             if is_exit_function and self._must_skip(_absolute(args[0]), caller):
