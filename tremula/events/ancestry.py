@@ -12,7 +12,6 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, Self
 
 from tremula.limits.events import INTEGER_MAX
-from tremula.values import hazards
 
 
 class Ancestor(NamedTuple):
@@ -42,15 +41,6 @@ class ClusterId(str):
 def ancestors_of(cluster_id: str | None) -> tuple[Ancestor, ...]:
     """Return the ancestors that came with an id."""
     return cluster_id.ancestors if isinstance(cluster_id, ClusterId) else ()
-
-
-def report_id_in_veto_rule() -> None:
-    """Report that code uses the id of a write which has no revision yet."""
-    hazards.report(
-        "id_in_veto_rule",
-        "a veto rule reads context.event_id, which is the same for all writes, because"
-        " they are not committed yet: decide from the write and from context.store",
-    )
 
 
 def all_ids(cluster_id: str) -> list[str]:

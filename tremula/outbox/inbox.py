@@ -6,11 +6,12 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol
 
 from tremula.errors import LimitExceeded
-from tremula.events.ancestry import event_id, report_id_in_veto_rule
+from tremula.events.ancestry import event_id
 from tremula.events.event import Event
 from tremula.limits.keys import INBOX_ID_BYTES_MAX
 from tremula.outbox.connections import insert
 from tremula.outbox.term import log
+from tremula.values.hazards import report_id_in_veto_rule
 
 if TYPE_CHECKING:
     from tremula.runtime.api.context import HookContext

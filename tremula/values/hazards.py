@@ -53,6 +53,15 @@ def report(kind: str, message: str, *, detail: str = "", only_warns: bool = Fals
         raise error
 
 
+def report_id_in_veto_rule() -> None:
+    """Report that code uses the id of a write which has no revision yet."""
+    report(
+        "id_in_veto_rule",
+        "a veto rule reads context.event_id, which is the same for all writes, because"
+        " they are not committed yet: decide from the write and from context.store",
+    )
+
+
 def is_strict() -> bool:
     """Whether `strict` is set for the running code."""
     context = CURRENT_CONTEXT.get()

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from tremula.effects import Effect
-from tremula.events.ancestry import event_id, report_id_in_veto_rule
+from tremula.events.ancestry import event_id
 from tremula.events.decoded import Event
 from tremula.groups.barrier import Barrier
 from tremula.runtime.api import write_back
@@ -307,7 +307,7 @@ class HookContext:
     def event_id(self) -> str:
         """An id that is the same for every attempt on every node, for deduplication elsewhere."""
         if self.delivery.is_proposed:
-            report_id_in_veto_rule()
+            hazards.report_id_in_veto_rule()
         return event_id(self.cluster_id, self.revision)
 
     def content(self) -> Any:

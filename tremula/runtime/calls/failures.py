@@ -39,6 +39,8 @@ def failure_of(
     first = errors[0]
     if isinstance(first, TryAgain | Veto | NotRun):
         texts = [str(first)]
+    elif isinstance(first, HazardError):  # without its location, since a veto's caller sees it
+        texts = [f"HazardError: {first}"]
     else:
         texts = [_own_message(each) or describe(each) for each in errors[:_ERRORS_SHOWN]]
     failed = Failed(

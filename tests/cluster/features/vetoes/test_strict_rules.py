@@ -43,5 +43,6 @@ def test_a_rule_transforms_from_its_store_but_has_no_event_id(tmp_path: Path) ->
         note = client.get("notes/1")
         assert note is not None
         assert note.value == b"Thanks, Ann"
-        with pytest.raises(Vetoed, match="a veto rule reads"):
+        with pytest.raises(Vetoed, match="a veto rule reads") as refusal:
             client.put("notes/2", "id")
+        assert ".py" not in str(refusal.value)
