@@ -6,7 +6,7 @@ from decimal import Decimal
 from typing import Annotated, Any
 
 import pytest
-from pydantic import AfterValidator, BaseModel, create_model, field_serializer
+from pydantic import AfterValidator, BaseModel, create_model, field_serializer, model_validator
 
 from tests.tremula.values.transactions import transact, update
 from tremula import Store
@@ -197,3 +197,92 @@ def test_a_copy_does_not_hide_a_later_loss(caplog: pytest.LogCaptureFixture) -> 
     transact(tagged("Zoe"), run)
     assert "gives unknown fields to another object" in caplog.text
     assert "drops unknown fields" in caplog.text
+
+
+def rebuilt(rows: Any, change: Any) -> Any:
+    """Update records of which a validator makes new ones. "tag" and "_id" are unknown."""
+    first = next(iter(rows.values() if isinstance(rows, dict) else rows))
+    fields: Any = {name: (Any, ...) for name in first if name not in ("tag", "_id")}
+    row: Any = create_model("Row", **fields)
+
+    def rebuild(old: Any) -> Any:
+        if isinstance(old, list):
+            return [row(**each) for each in change([dict(each) for each in old])]
+        return {
+            key: row(**each) for key, each in change({k: dict(v) for k, v in old.items()}).items()
+        }
+
+    hint = list[row] if isinstance(rows, list) else dict[str, row]
+    return update({"members": rows}, model(rebuild, hint))["members"]
+
+
+def rows_of(names: str, *values: tuple[Any, ...]) -> list[dict[str, Any]]:
+    return [dict(zip(names.split(), each, strict=True), tag=tag) for tag, each in enumerate(values)]
+
+
+def sorted_by(name: str, first: int | None = None) -> Any:
+    def change(rows: list[Any]) -> list[Any]:
+        rows = sorted(rows, key=lambda each: str(each[name]))
+        return rows if first is None else [each | {"id": n} for n, each in enumerate(rows, first)]
+
+    return change
+
+
+def deriving(name: str, *values: Any) -> Any:
+    return lambda rows: [each | {name: item} for each, item in zip(rows, values, strict=True)]
+
+
+@pytest.mark.parametrize(
+    ("rows", "change"),
+    [
+        (rows_of("id role", (1, "backup"), (2, "primary")), deriving("role", "primary", "backup")),
+        (rows_of("id step", (1, "active"), (2, "todo")), deriving("step", "done", "active")),
+        (rows_of("id main", (1, True), (2, False)), deriving("main", False, True)),
+        (rows_of("id name", (1, "zoe"), (2, "ann")), sorted_by("name", 1)),
+        (rows_of("id name", (101, "zoe"), (102, "ann"), (103, "cy")), sorted_by("name", 101)),
+        (rows_of("kind xy", ("shop", [9, 9]), ("shop", [1, 2])), sorted_by("xy")),
+        (rows_of("route", (["LHR", "JFK"],), (["JFK", "LHR"],)), sorted_by("route")),
+        (rows_of("lines", ([{"product": 77}],), ([{"product": 31}],)), sorted_by("lines")),
+        (rows_of("id _id", ("zoe", "65f1"), ("ann", "77ab")), sorted_by("id")),
+        (
+            {"zoe": {"role": "owner", "tag": 0}, "ann": {"role": "member", "tag": 1}},
+            lambda rows: {
+                k: v | {"role": "owner" if k == "ann" else "member"} for k, v in rows.items()
+            },
+        ),
+        (
+            {"Zoe": {"role": "dev", "tag": 0}, "Ann": {"role": "dev", "tag": 1}},
+            lambda rows: {key.lower(): rows[key] for key in sorted(rows)},
+        ),
+    ],
+)
+def test_rebuilt_records_get_what_plain_data_would_keep(rows: Any, change: Any) -> None:
+    """A derived field moves nothing, while lists, keys and names identify records."""
+    assert rebuilt(rows, change) == change(rows)
+
+
+def test_lists_in_a_list_may_be_sorted() -> None:
+    """Their positions say nothing."""
+    team = model(lambda all: sorted(map(lowered, all), key=str), list[list[Member]])
+    rows = [tagged("Zoe", "Max")["members"], tagged("Ann", "Bob")["members"]]
+    found = update({"members": rows}, team)["members"]
+    assert found == [tagged("ann", "bob")["members"], tagged("zoe", "max")["members"]]
+
+
+class Split(BaseModel):
+    owner: Member
+    payer: Member
+
+    @model_validator(mode="before")
+    @classmethod
+    def split(cls, data: Any) -> Any:
+        member = data.get("member") or {"name": data.get("name")}
+        return {"owner": {"name": member["name"]}, "payer": {"name": member["name"]}} | data
+
+
+@pytest.mark.parametrize(
+    "stored", [{"member": {"name": "Zoe", "tag": 1}}, {"name": "Zoe", "settings": {"dark": True}}]
+)
+def test_a_migration_may_make_two_records_of_other_fields(stored: Any) -> None:
+    """Those stay as they were, and an unrelated object is copied nowhere."""
+    assert update(stored, Split) == {"owner": {"name": "Zoe"}, "payer": {"name": "Zoe"}} | stored

@@ -37,17 +37,12 @@ def match(records: list[Row], objects: list[Row], places: Pairs, *, is_ordered: 
     return evidence.match() if is_ordered else Match(evidence.match_set(), {})
 
 
-def simplify(text: str) -> str:
-    """Return what remains of a text if its case, spaces and punctuation are normalized."""
-    return _NOT_ALPHANUMERIC.sub("", text).casefold()
-
-
 class _Evidence:
     def __init__(self, records: list[Row], objects: list[Row], places: Pairs) -> None:
         self._records, self._objects, self._places = records, objects, places
         self._made, self._stored = _columns(records), _columns(objects)
         self._names = self._made.keys() & self._stored.keys()
-        self._texts = {name for name in self._names if _has_type(self._made[name], str)}
+        self._texts = {name for name in self._names if _has_type(self._made[name], str, tuple)}
         self._running = {name for name in self._names if _is_running(self._made[name])}
         for name in self._names:
             self._normalize(name)
@@ -59,17 +54,15 @@ class _Evidence:
         names = self._names - self._running
         is_rearranged = len(pairs) == len(self._objects) and self._distinguishing(self._texts)
         if not is_rearranged:
-            pairs = self._by_content(names)
-            distinguishing = self._distinguishing(names)
-            # Sorting records by their only number looks like sorting the numbers.
-            if self._moves(pairs) and len(distinguishing) < 2 and not distinguishing & self._texts:
-                pairs = {}
-            pairs = pairs or self._by_text(names & self._texts)
+            pairs = self._by_kept_values(names) or self._by_text(names & self._texts)
         has_moved = self._moves(pairs) or any(map(self._is_permuted, names))
         if any(map(self._identifies_in_place, names)):
             return Match({}, self._places) if has_moved else Match(self._places, {})
+        is_numbered_alike = any(map(self._identifies_in_place, self._running))
         if not self._distinguishing(names):
             has_moved = has_moved or any(map(self._is_permuted, self._running))
+        elif has_moved and is_numbered_alike and not self._looks_sorted(names):
+            return Match({}, self._places)  # ids may have stayed while a status has changed
         guesses = {} if has_moved else self._places
         return Match(pairs, {each: place for each, place in guesses.items() if each not in pairs})
 
@@ -96,11 +89,21 @@ class _Evidence:
                 continue
             sources = set(objects[key])
             placed = {n: self._places[n] for n in group if self._places.get(n) in sources}
-            if len(placed) == min(len(group), len(sources)):
+            if len(placed) >= min(len(group), len(sources)):
                 pairs |= placed
             elif len(group) == len(sources):
                 pairs.update(zip(group, objects[key], strict=True))
         return pairs
+
+    def _by_kept_values(self, names: set[Hashable]) -> Pairs:
+        """Pair by those of these columns that have no new values."""
+        kept = {n for n in names if set(self._made[n].values()) <= set(self._stored[n].values())}
+        pairs = self._by_content(kept)
+        distinguishing = self._distinguishing(kept)
+        # Sorting records by their only number looks like sorting the numbers.
+        if self._moves(pairs) and len(distinguishing) < 2 and not distinguishing & self._texts:
+            return {}
+        return pairs if len(pairs) == len(self._records) or kept == names else {}
 
     def _by_text(self, names: set[Hashable]) -> Pairs:
         """Pair by the texts that only one record and one object have, unless those disagree."""
@@ -112,6 +115,27 @@ class _Evidence:
 
     def _moves(self, pairs: Pairs) -> bool:
         return any(self._places.get(record) != source for record, source in pairs.items())
+
+    def _looks_sorted(self, names: set[Hashable]) -> bool:
+        """Whether more has moved than one field that a function may have derived again."""
+        moved = [name for name in names if self._has_stray_value(name)]
+        if len(moved) != 1:
+            return True
+        values = [*self._made[moved[0]].values()]
+        if len(set(values)) < len(self._records) or bool in map(type, values):
+            return False
+        with suppress(TypeError):
+            return len(values) > 2 or values == sorted(values)
+        return False
+
+    def _has_stray_value(self, name: Hashable) -> bool:
+        """Whether a record has a value that was stored only in other places."""
+        stored = self._stored[name]
+        known = set(stored.values())
+        return any(
+            item in known and item != stored.get(self._places.get(index, -1))
+            for index, item in self._made[name].items()
+        )
 
     def _distinguishing(self, names: set[Hashable]) -> set[Hashable]:
         """Return the columns in which the objects differ."""
@@ -149,13 +173,15 @@ def _has_type(column: Column, *types: type) -> bool:
 
 
 def _is_running(column: Column) -> bool:
-    """Whether the values count in equal steps, from zero or from the first step."""
+    """Whether the values are consecutive numbers, or count in equal steps from the start."""
     if len(column) < 2:
         return False
     first, second = map(_ordinal, islice(column.values(), 2))
-    if first is None or second is None or first == second or first not in (0, second - first):
+    if first is None or second is None or first == second:
         return False
     step = second - first
+    if first not in (0, step) and (step != 1 or _has_type(column, str)):
+        return False
     return all(_ordinal(item) == first + n * step for n, item in enumerate(column.values()))
 
 
@@ -174,7 +200,7 @@ def _normal_form(item: Any) -> Hashable:
         return (item,)
     with suppress(ValueError):
         return datetime.fromisoformat(item.partition("[")[0])  # without the name of a zone
-    return simplify(item)
+    return _NOT_ALPHANUMERIC.sub("", item).casefold()
 
 
 def _grouped(items: Iterable[tuple[Hashable, Any]]) -> dict[Hashable, list[Any]]:

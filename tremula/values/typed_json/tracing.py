@@ -15,15 +15,16 @@ from typing import Any, Final
 
 from tremula.values.typed_json import models
 from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS, encode
-from tremula.values.typed_json.evidence import Row, match, simplify
-from tremula.values.typed_json.records import is_model
+from tremula.values.typed_json.evidence import Row, match
 from tremula.values.typed_json.shapes import MISSING, ClassSchema, Path, item_at, schema_of
 from tremula.values.typed_json.trees import Node, key_name, members_of, nearest_records
 
 Objects = dict[Node, dict[str, Any]]  # the stored object of each record
 
+# The names of columns that are no fields.
+_KEY: Final = "key"
+_LISTS: Final = "lists"
 _IN_LIST: Final = "*"  # stands for any index, since a list may have been sorted
-_column_name: Final = lru_cache(1024)(simplify)  # a nested record may have aliases in camel case
 
 
 class Trace:
@@ -36,21 +37,26 @@ class Trace:
         self._schema = schema
         self._candidates: dict[int, dict[str, Any]] = {}  # the objects that are still free
         self._records: list[Node] = []
-        fields = {}
+        self._keys: dict[int, str] = {}  # of the nodes and objects in dicts, by identity
+        self._compared_with: dict[Node, frozenset[int]] = {}  # the objects beside each guess
+        fields: dict[Node, Any] = {}
         for name, part in holder.parts.items():
-            records = nearest_records(part)
-            unpaired = {path: each for path, each in records.items() if each.stored is None}
-            if unpaired:
-                item = item_at(data, _locate(holder, data, name))
-                fields[part] = item
-                self._records += unpaired.values()
-                for depth in set(map(len, unpaired)):
-                    found = _objects_at(item, depth)
-                    self._candidates |= {id(v): v for v in found if id(v) not in claimed}
+            unpaired = {path: n for path, n in nearest_records(part).items() if n.stored is None}
+            if not unpaired:
+                continue
+            self._records += unpaired.values()
+            item = fields[part] = item_at(data, _locate(holder, data, name))
+            sources = [item] if item is not MISSING else _unknown_items(holder, name)
+            for depth in set(map(len, unpaired)):
+                found = _objects_at(sources, depth + 1)
+                self._candidates |= {id(each): each for each in found if id(each) not in claimed}
         if self._candidates:
-            self._compare_container(list(fields), list(fields.values()), fields)
-            self._compare(self.untraced(), self.free_objects(), self.guesses)
-            self._keep_free_guesses()
+            direct = {part: item for part, item in fields.items() if part.is_record}
+            self._compare(list(direct), self._candidates_in([*direct.values()]), direct)
+            for part in fields:
+                if part not in direct:
+                    self._compare_container(part, fields[part])
+            self._compare_across_containers()
 
     def untraced(self) -> list[Node]:
         return [each for each in self._records if each not in self.pairs]
@@ -58,49 +64,79 @@ class Trace:
     def free_objects(self) -> list[dict[str, Any]]:
         return list(self._candidates.values())
 
-    def _compare_container(
-        self, parts: list[Node], items: list[Any], places: dict[Node, Any], *, is_set: bool = False
-    ) -> None:
-        records = [each for each in parts if each.is_record]
-        # The others have no place to keep if a known record has left its own.
-        is_in_order = all(n.stored is None or n.stored is places.get(n) for n in records)
-        self._compare(
-            [each for each in records if each.stored is None],
-            [each for each in items if id(each) in self._candidates],
-            None if is_set else places if is_in_order else {},
-        )
-        for part in parts:
-            if not part.is_record:
-                data = places.get(part)
-                stored = [data] if models.is_root(part.value) else [*members_of(data).values()]
-                self._compare_container(
-                    [*part.parts.values()],
-                    stored,
-                    _places(part, data),
-                    is_set=isinstance(part.value, set | frozenset),
-                )
+    def _compare_container(self, container: Node, data: Any) -> None:
+        """Nested containers count as one, unless a key says which is which."""
+        parts = container.parts
+        if _has_stored_keys(container, data) and not any(n.is_record for n in parts.values()):
+            for part, item in _places(container, data).items():
+                self._compare_container(part, item)
+            return
+        if isinstance(container.value, Mapping) and isinstance(data, dict):
+            self._keys |= {id(part): key_name(key) for key, part in parts.items()}
+            self._keys |= {id(item): key for key, item in data.items()}
+        records = nearest_records(container).values()
+        places: Objects | None = dict(_nested_places(container, data))
+        if isinstance(container.value, set | frozenset):
+            places = None
+        elif places and any(
+            n.stored is not None and n.stored is not places.get(n) for n in records
+        ):
+            places = {}  # a known record has left its place, so the others have none to keep
+        unpaired = [each for each in records if each.stored is None]
+        self._compare(unpaired, self._candidates_in([data]), places)
+
+    def _candidates_in(self, data: Any) -> list[Any]:
+        found = {}
+        for item in members_of(data).values():
+            for each in [item] if id(item) in self._candidates else self._candidates_in(item):
+                found[id(each)] = each  # two fields may read one object
+        return list(found.values())
 
     def _compare(self, records: list[Node], objects: list[Any], places: Objects | None) -> None:
+        pairs, guesses = self._match(records, objects, places)
+        for record, data in pairs.items():
+            self._pair(record, data)
+        self.guesses |= guesses
+        self._compared_with |= dict.fromkeys(guesses, frozenset(map(id, objects)))
+
+    def _match(
+        self, records: list[Node], objects: list[Any], places: Objects | None
+    ) -> tuple[Objects, Objects]:
+        """Return the pairs and the guesses. `places` is None for a set."""
         if not (records and objects):
-            return
+            return {}, {}
+        rows = [_row(each.members, each.parts) for each in records]
+        stored = [_row(each, None) for each in self._by_field_names(objects, records)]
+        for each, row in zip([*records, *objects], [*rows, *stored], strict=True):
+            if id(each) in self._keys:
+                row[_KEY] = self._keys[id(each)]
         indexes = {id(data): index for index, data in enumerate(objects)}
         placed = [id((places or {}).get(each)) for each in records]
         found = match(
-            [_row(each.members, each.parts) for each in records],
-            [_row(each, {}) for each in self._by_field_names(objects, records)],
+            rows,
+            stored,
             {record: indexes[data] for record, data in enumerate(placed) if data in indexes},
             is_ordered=places is not None,
         )
-        for record, index in found.pairs.items():
-            self.pairs[records[record]] = self._candidates.pop(id(objects[index]))
-        self.guesses |= {records[n]: objects[index] for n, index in found.guesses.items()}
+        pairs, guesses = ({records[n]: objects[m] for n, m in each.items()} for each in found)
+        return pairs, guesses
 
-    def _keep_free_guesses(self) -> None:
+    def _compare_across_containers(self) -> None:
+        """A guess yields only to an object from elsewhere: its own container has been judged."""
+        self._keys.clear()
+        pairs, _ = self._match(self.untraced(), self.free_objects(), self.guesses)
+        for record, data in pairs.items():
+            if record not in self.guesses or id(data) not in self._compared_with[record]:
+                self._pair(record, data)
         self.guesses = {
             record: data
             for record, data in self.guesses.items()
             if record not in self.pairs and id(data) in self._candidates
         }
+
+    def _pair(self, record: Node, data: dict[str, Any]) -> None:
+        self.pairs[record] = data
+        self._candidates.pop(id(data), None)
 
     def _by_field_names(self, objects: list[Any], records: list[Node]) -> list[Any]:
         """Return objects with the values of aliases under the names of their fields."""
@@ -115,29 +151,42 @@ class Trace:
         return objects
 
 
-def _row(members: Mapping[Any, Any], parts: Mapping[Any, Node]) -> Row:
+def _row(members: Mapping[Any, Any], parts: Mapping[Any, Node] | None) -> Row:
     """Return the scalars of an object, or of a record with the snapshots of its parts."""
     row: Row = {}
+    in_lists = []
 
     def add(path: Path, item: Any, part: Node | None) -> None:
         if part and models.is_root(part.value):
             add(path, part.members["root"], part.parts.get("root"))
         elif part or type(item) in (list, dict):
+            inner = part.members if part else members_of(item)
             is_list = isinstance(item, COLLECTIONS)
-            for step, inner in (part.members if part else members_of(item)).items():
+            if is_list and _IN_LIST not in path and SCALARS.issuperset(map(type, inner.values())):
+                row[path] = tuple(inner.values())
+            for step, each in inner.items():
                 name = _IN_LIST if is_list else _column_name(key_name(step))
-                add((*path, name), inner, part.parts.get(step) if part else None)
-        elif _IN_LIST not in path:
+                add((*path, name), each, part.parts.get(step) if part else None)
+        elif _IN_LIST in path:
+            in_lists.append(scalar := _scalar(item))
+            row[*path, scalar] = "present" if type(scalar) is str else True
+        else:
             row[path] = _scalar(item)
-        elif type(item) is str:
-            row[*path, simplify(item)] = "present"
 
     for name, item in members.items():
         if type(item) in SCALARS:
             row[(_column_name(name),)] = item
         elif item is not MISSING:
-            add((_column_name(name),), item, parts.get(name))
+            add((_column_name(name),), item, parts.get(name) if parts else None)
+    if parts:  # records with the same values in another order must not count as equal
+        row[_LISTS] = tuple(in_lists)
     return row
+
+
+@lru_cache(1024)
+def _column_name(name: str) -> str:
+    """A nested record may have aliases in camel case."""
+    return (name[:1] + name[1:].replace("_", "")).lower()
 
 
 def _scalar(item: Any) -> Any:
@@ -154,7 +203,7 @@ def _places(container: Node, data: Any) -> dict[Node, Any]:
     items = members_of(data)
     if models.is_root(container.value):
         items = {"root": data}
-    elif isinstance(container.value, Mapping) and items.keys() >= {*map(key_name, container.parts)}:
+    elif _has_stored_keys(container, data):
         items = {key: items[key_name(key)] for key in container.parts}
     elif len(items) == len(container.members):
         items = dict(zip(container.members, items.values(), strict=True))
@@ -163,24 +212,32 @@ def _places(container: Node, data: Any) -> dict[Node, Any]:
     return {part: items[step] for step, part in container.parts.items()}
 
 
+def _has_stored_keys(container: Node, data: Any) -> bool:
+    is_dict = isinstance(container.value, Mapping) and isinstance(data, dict)
+    return models.is_root(container.value) or (
+        is_dict and data.keys() >= {*map(key_name, container.parts)}
+    )
+
+
+def _nested_places(container: Node, data: Any) -> Iterator[tuple[Node, Any]]:
+    for part, item in _places(container, data).items():
+        if part.is_record:
+            yield part, item
+        elif not isinstance(part.value, set | frozenset):
+            yield from _nested_places(part, item)
+
+
 def _locate(holder: Node, data: Any, name: str) -> Path:
     if not holder.is_record:  # a RootModel
         return ()
-    if holder.shape is None:
-        return (name,)
-    return holder.shape.locate(data).get(name) or (_former_name(holder, name),)
+    return (holder.shape and holder.shape.locate(data).get(name)) or (name,)
 
 
-def _former_name(node: Node, name: str) -> str:
-    """Return the stored name of a field that a validator has set, or else its own.
-
-    It is known only if a single unknown field has objects or arrays.
-    """
-    if not (node.stored and node.shape and is_model(type(node.value))) or name in node.defaulted:
-        return name
-    unknown = node.stored.keys() - node.shape.known_names
-    nested = [key for key in unknown if isinstance(node.stored[key], dict | list)]
-    return nested[0] if len(nested) == 1 else name
+def _unknown_items(holder: Node, name: str) -> list[Any]:
+    """Return the stored values from which a validator may have made a field that is not stored."""
+    if not (holder.stored and holder.shape) or name in holder.defaulted:
+        return []
+    return [item for key, item in holder.stored.items() if key not in holder.shape.known_names]
 
 
 def _objects_at(data: Any, depth: int) -> Iterator[dict[str, Any]]:
