@@ -46,7 +46,6 @@ _DISK_ERRORS = (
     apsw.BusyError,
     OSError,
 )
-_REPLACE_ADVICE = "Follow docs/runbooks/replace-node.md"
 
 
 class _WalSize:
@@ -197,7 +196,7 @@ class SqliteLog(LogStore):
         try:
             self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         except apsw.Error as error:
-            raise self._failure_of(error) from error
+            raise StorageFailed(self._path, _explain(error)) from error
 
     def reset(self, base: LogEntry) -> None:
         self.finish_commit()
@@ -251,7 +250,7 @@ class SqliteLog(LogStore):
                 if has_frames and self._failure is None:
                     self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
         except apsw.Error as error:
-            raise self._failure_of(error) from error
+            raise StorageFailed(self._path, _explain(error)) from error
 
     def _store_meta(self, name: str, value: MetaValue) -> None:
         self._stored_meta[name] = value
@@ -296,7 +295,8 @@ class SqliteLog(LogStore):
         try:
             return self._connection.execute(query, bindings).fetchall()
         except apsw.Error as error:
-            raise self._failure_of(error) from error
+            self._failure = _explain(error)
+            raise StorageFailed(self._path, self._failure) from error
 
     def _write(self, statement: str, bindings: tuple[bytes | MetaValue, ...]) -> None:
         # A failure may have ended the transaction, so a later statement would commit on its own.
@@ -305,14 +305,8 @@ class SqliteLog(LogStore):
         try:
             self._cursor.execute(statement, bindings)
         except apsw.Error as error:
-            raise self._failure_of(error) from error
-
-    def _failure_of(self, error: apsw.Error) -> StorageFailed:
-        """Refuse further writes. A restart may not find damage in rows below the base."""
-        self._failure = str(error)
-        if _is_damage(error):
-            self._failure = f"it is corrupt: {_describe(error)}. {_REPLACE_ADVICE}"
-        return StorageFailed(self._path, self._failure)
+            self._failure = _explain(error)
+            raise StorageFailed(self._path, self._failure) from error
 
 
 _INSERT = "INSERT INTO entries VALUES(?, ?, ?, ?)"
@@ -330,6 +324,13 @@ def _is_damage(error: Exception) -> bool:
 
 def _describe(error: Exception) -> str:
     return "it is truncated" if _is_truncated(error) else str(error) or type(error).__name__
+
+
+def _explain(error: apsw.Error) -> str:
+    """Name the remedy for damage: a restart does not find it in the rows below the base."""
+    if _is_damage(error):
+        return f"it is corrupt: {_describe(error)}. Follow docs/runbooks/replace-node.md"
+    return str(error)
 
 
 def _read_meta(connection: apsw.Connection, path: str) -> dict[str, MetaValue]:
