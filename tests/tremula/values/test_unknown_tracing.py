@@ -284,5 +284,5 @@ class Split(BaseModel):
     "stored", [{"member": {"name": "Zoe", "tag": 1}}, {"name": "Zoe", "settings": {"dark": True}}]
 )
 def test_a_migration_may_make_two_records_of_other_fields(stored: Any) -> None:
-    """Those stay as they were, and an unrelated object is copied nowhere."""
+    """The old fields stay, and an unrelated object is copied nowhere."""
     assert update(stored, Split) == {"owner": {"name": "Zoe"}, "payer": {"name": "Zoe"}} | stored

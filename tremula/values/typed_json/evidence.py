@@ -2,7 +2,7 @@
 
 Records and objects are reduced to *rows* of scalars. The values under one name form a *column*.
 A *running* column, like 1, 2, 3 or "Step 1", "Step 2", may have been assigned after a sort, so it
-identifies nothing by itself. Nothing here runs users' code.
+identifies nothing alone. Nothing here runs users' code.
 """
 
 from __future__ import annotations

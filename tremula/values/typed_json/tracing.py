@@ -122,7 +122,7 @@ class Trace:
         return pairs, guesses
 
     def _compare_across_containers(self) -> None:
-        """A guess yields only to an object from elsewhere: its own container has been judged."""
+        """Only an object from another container replaces a guess."""
         self._keys.clear()
         pairs, _ = self._match(self.untraced(), self.free_objects(), self.guesses)
         for record, data in pairs.items():

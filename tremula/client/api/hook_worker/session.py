@@ -95,7 +95,7 @@ class HookSession:
         self._changed = trio.Event()
 
     async def run(self, dispatcher: Dispatcher) -> None:
-        """Return when the session is over. Its attempts continue only if another can adopt them."""
+        """Return when the session ends. Its attempts continue only if another can adopt them."""
         self._affinity = dispatcher.connector.affinity
         dispatcher.subscribe(self)
         async with trio.open_nursery() as nursery:
