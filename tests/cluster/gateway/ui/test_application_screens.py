@@ -178,7 +178,8 @@ def check_story(shop: Dashboard) -> None:
     page.wait_for("by\nhook:seats")
     for number in range(21):
         shop.api("POST", "/topics/seats.viewed?key=B-2", f"view {number:02}".encode())
-    shop.open_screen("story?key=B-2", "view 20")
+    shop.open_screen("story?key=B-2", "cluster hook story B-2")  # the last screen has them too
+    page.wait_for("view 20")
     assert page.text().index("view 19") < page.text().index("view 20")
     page.click("Older")
     page.wait_for("view 00")
