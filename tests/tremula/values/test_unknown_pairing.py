@@ -227,9 +227,15 @@ def renumbering(kind: str, renumber: Any) -> Any:
 
 @pytest.mark.parametrize("kind", ["model", "dataclass"])
 @pytest.mark.parametrize("ranks", [(1, 0), (0, 2, 3), (5, 1, 7)])
-def test_numbers_move_no_field(kind: str, ranks: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """The function may have sorted the records, or only their numbers."""
+def test_numbers_move_no_field(
+    kind: str, ranks: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The function may have sorted the records or their numbers. Only `strict` differs from 0.7."""
     stored = [{"rank": rank, "tag": rank} for rank in ranks]
+    kept = update({"rows": stored}, renumbering(kind, sorted))["rows"]
+    assert tuple(each["tag"] for each in kept) == ranks
+    assert ("lost_fields" in caplog.text) == (tuple(sorted(ranks)) != ranks)
+    monkeypatch.setenv("TREMULA_STRICT", "true")
     found = update({"rows": stored}, renumbering(kind, sorted))["rows"]
     if tuple(sorted(ranks)) == ranks:
         assert found == stored
@@ -239,7 +245,7 @@ def test_numbers_move_no_field(kind: str, ranks: Any, caplog: pytest.LogCaptureF
 
 
 @pytest.mark.parametrize("kind", ["model", "dataclass"])
-@pytest.mark.parametrize("ranks", [(2, 0), (0, 2, 3), (5, 1, 7)])
+@pytest.mark.parametrize("ranks", [(1, 0), (2, 0), (0, 2, 3), (5, 1, 7)])
 @pytest.mark.parametrize("is_strict", [False, True])
 def test_only_strict_distrusts_places_if_nothing_is_seen_to_move(
     kind: str,

@@ -51,6 +51,8 @@ class _Evidence:
         pairs = self._by_content(self._names)
         if len(pairs) == len(self._records) and not self._moves(pairs):
             return Match(pairs, {})
+        if self._has_only_permuted_number():
+            return Match({}, self._places)
         names = self._names - self._running
         is_rearranged = len(pairs) == len(self._objects) and self._distinguishing(self._texts)
         if not is_rearranged:
@@ -115,6 +117,11 @@ class _Evidence:
 
     def _moves(self, pairs: Pairs) -> bool:
         return any(self._places.get(record) != source for record, source in pairs.items())
+
+    def _has_only_permuted_number(self) -> bool:
+        """Renumbering such records looks like sorting them, and 0.7 was right for the former."""
+        names = self._distinguishing(self._names)
+        return len(names) == 1 and not names & self._texts and self._is_permuted(*names)
 
     def _looks_sorted(self, names: set[Hashable]) -> bool:
         """Whether more has moved than one field that a function may have derived again."""
