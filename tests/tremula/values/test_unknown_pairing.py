@@ -300,7 +300,7 @@ def with_ann(rows: list[Any]) -> list[Any]:
         ("ann Bob cy", lambda rows: ordered(lowered(with_ann(rows)))),
         ("Zoe ann Bob", lambda rows: ordered(lowered(with_ann(rows)))),
         ("Zoe Ann ANN", lambda rows: ordered(lowered(rows))),
-        ("b a c", ordered),
+        ("bo al cy", ordered),
     ],
 )
 def test_a_function_may_construct_changed_records(kind: str, names: str, change: Any) -> None:

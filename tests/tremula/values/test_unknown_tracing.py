@@ -238,8 +238,8 @@ def deriving(name: str, *values: Any) -> Any:
         (rows_of("id role", (1, "backup"), (2, "primary")), deriving("role", "primary", "backup")),
         (rows_of("id step", (1, "active"), (2, "todo")), deriving("step", "done", "active")),
         (rows_of("id main", (1, True), (2, False)), deriving("main", False, True)),
-        (rows_of("id name", (1, "zoe"), (2, "ann")), sorted_by("name", 1)),
-        (rows_of("id name", (101, "zoe"), (102, "ann"), (103, "cy")), sorted_by("name", 101)),
+        (rows_of("id name", (2, "zoe"), (5, "ann")), sorted_by("name", 1)),
+        (rows_of("id price", (2, 10), (1, 30)), sorted_by("id")),
         (rows_of("kind xy", ("shop", [9, 9]), ("shop", [1, 2])), sorted_by("xy")),
         (rows_of("route", (["LHR", "JFK"],), (["JFK", "LHR"],)), sorted_by("route")),
         (rows_of("lines", ([{"product": 77}],), ([{"product": 31}],)), sorted_by("lines")),
@@ -254,11 +254,45 @@ def deriving(name: str, *values: Any) -> Any:
             {"Zoe": {"role": "dev", "tag": 0}, "Ann": {"role": "dev", "tag": 1}},
             lambda rows: {key.lower(): rows[key] for key in sorted(rows)},
         ),
+        (
+            {"zoe": {"rank": 1, "tag": 0}, "ann": {"rank": 0, "tag": 1}},
+            lambda rows: {key: rows[key] | {"rank": n} for n, key in enumerate(rows)},
+        ),
     ],
 )
 def test_rebuilt_records_get_what_plain_data_would_keep(rows: Any, change: Any) -> None:
     """A derived field moves nothing, while lists, keys and names identify records."""
     assert rebuilt(rows, change) == change(rows)
+
+
+@pytest.mark.parametrize(
+    ("rows", "change"),
+    [
+        (rows_of("title", ("Step 2",), ("Step 1",)), deriving("title", "Step 1", "Step 2")),
+        (rows_of("option", ("B",), ("A",)), deriving("option", "A", "B")),
+        (rows_of("id role", (1, "leader"), (2, "backup")), deriving("role", "backup", "leader")),
+        (
+            rows_of("id shift", (1, "night"), (2, "day"), (3, "evening")),
+            deriving("shift", "day", "evening", "night"),
+        ),
+        (
+            rows_of("floor medal", (1, "gold"), (1, "silver"), (2, "bronze")),
+            deriving("medal", "bronze", "gold", "silver"),
+        ),
+        (
+            rows_of("team points", ("a", 5), ("a", 8), ("b", 3), ("b", 4)),
+            deriving("points", 8, 5, 4, 3),
+        ),
+    ],
+)
+def test_derived_values_that_look_sorted_keep_the_result_of_the_last_release(
+    rows: Any, change: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A function that sorts and renumbers returns the same, so `strict` makes no guess."""
+    assert rebuilt(rows, change) == change(rows)
+    assert "hazard lost_fields" in caplog.text
+    monkeypatch.setenv("TREMULA_STRICT", "true")
+    assert "tag" not in str(rebuilt(rows, change))
 
 
 def test_lists_in_a_list_may_be_sorted() -> None:

@@ -51,22 +51,16 @@ class _Evidence:
         pairs = self._by_content(self._names)
         if len(pairs) == len(self._records) and not self._moves(pairs):
             return Match(pairs, {})
-        if self._has_only_permuted_number():
-            return Match({}, self._places)
         names = self._names - self._running
-        is_rearranged = len(pairs) == len(self._objects) and self._distinguishing(self._texts)
-        if not is_rearranged:
+        if not (len(pairs) == len(self._objects) and self._is_enough_to_move(self._names)):
             pairs = self._by_kept_values(names) or self._by_text(names & self._texts)
-        has_moved = self._moves(pairs) or any(map(self._is_permuted, names))
-        if any(map(self._identifies_in_place, names)):
-            return Match({}, self._places) if has_moved else Match(self._places, {})
-        is_numbered_alike = any(map(self._identifies_in_place, self._running))
-        if not self._distinguishing(names):
-            has_moved = has_moved or any(map(self._is_permuted, self._running))
-        elif has_moved and is_numbered_alike and not self._looks_sorted(names):
-            return Match({}, self._places)  # ids may have stayed while a status has changed
-        guesses = {} if has_moved else self._places
-        return Match(pairs, {each: place for each, place in guesses.items() if each not in pairs})
+        if self._moves(pairs):
+            # Sorting and renumbering looks like deriving the other values again beside fixed ids.
+            is_disputed = any(self._stays_against(name, pairs) for name in self._names)
+            return Match({}, self._places) if is_disputed else Match(pairs, {})
+        if any(map(self._identifies_in_place, names)) and not any(map(self._is_permuted, names)):
+            return Match(self._places, {})
+        return Match(pairs, {n: place for n, place in self._places.items() if n not in pairs})
 
     def match_set(self) -> Pairs:
         return self._by_content(self._names) or self._by_text(self._texts)
@@ -101,9 +95,7 @@ class _Evidence:
         """Pair by those of these columns that have no new values."""
         kept = {n for n in names if set(self._made[n].values()) <= set(self._stored[n].values())}
         pairs = self._by_content(kept)
-        distinguishing = self._distinguishing(kept)
-        # Sorting records by their only number looks like sorting the numbers.
-        if self._moves(pairs) and len(distinguishing) < 2 and not distinguishing & self._texts:
+        if self._moves(pairs) and not self._is_enough_to_move(kept):
             return {}
         return pairs if len(pairs) == len(self._records) or kept == names else {}
 
@@ -118,31 +110,17 @@ class _Evidence:
     def _moves(self, pairs: Pairs) -> bool:
         return any(self._places.get(record) != source for record, source in pairs.items())
 
-    def _has_only_permuted_number(self) -> bool:
-        """Renumbering such records looks like sorting them, and 0.7 was right for the former."""
-        names = self._distinguishing(self._names)
-        return len(names) == 1 and not names & self._texts and self._is_permuted(*names)
+    def _is_enough_to_move(self, names: set[Hashable]) -> bool:
+        """A sort that moves only one number or running columns looks like renumbering."""
+        moved = {name for name in self._distinguishing(names) if not self._is_in_place(name)}
+        fixed = moved - self._running
+        return bool(fixed & self._texts or (fixed and len(moved) > 1))
 
-    def _looks_sorted(self, names: set[Hashable]) -> bool:
-        """Whether more has moved than one field that a function may have derived again."""
-        moved = [name for name in names if self._has_stray_value(name)]
-        if len(moved) != 1:
-            return True
-        values = [*self._made[moved[0]].values()]
-        if len(set(values)) < len(self._records) or bool in map(type, values):
-            return False
-        with suppress(TypeError):
-            return len(values) > 2 or values == sorted(values)
-        return False
-
-    def _has_stray_value(self, name: Hashable) -> bool:
-        """Whether a record has a value that was stored only in other places."""
-        stored = self._stored[name]
-        known = set(stored.values())
-        return any(
-            item in known and item != stored.get(self._places.get(index, -1))
-            for index, item in self._made[name].items()
-        )
+    def _stays_against(self, name: Hashable, pairs: Pairs) -> bool:
+        """Whether a column is as it was stored, although the pairs say that it has changed."""
+        made, stored = self._made[name], self._stored[name]
+        has_changed = any(made.get(record) != stored.get(pairs[record]) for record in pairs)
+        return has_changed and self._is_in_place(name)
 
     def _distinguishing(self, names: set[Hashable]) -> set[Hashable]:
         """Return the columns in which the objects differ."""
