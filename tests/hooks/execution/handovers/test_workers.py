@@ -14,6 +14,7 @@ from pubsub.groups import assignments_version
 from simulation.node.hook_worker import HookWorker, OldHookWorker
 from tests.hooks.execution.handovers.workplace import Workplace, state
 from tests.hooks.workers.teams import Teams, simulated
+from tremula.client.api.hook_worker.attachment import REPORT_WAIT_S
 from tremula.runtime.calls.outcomes import DONE, outcome_to_wire
 from tremula.runtime.supervisor.call import BLOCKED_LOOP_S
 
@@ -373,6 +374,58 @@ def test_survivors_finish_in_partitions_that_have_moved(drains: bool) -> None:
         assert await place.finish(long + later) == [1] * 16
 
     simulated()(scenario)()
+
+
+@pytest.mark.parametrize(
+    ("moment", "seconds", "grace_s"),
+    [
+        ("before", 3, 30),
+        ("between", 3, 30),
+        ("between", 0.3, 0),
+        pytest.param("attaching", 3, 30, marks=FULL),
+        pytest.param("attaching", 0.3, 0, marks=FULL),
+    ],
+)
+def test_a_drain_without_a_session_still_commits_its_attempts(
+    moment: str, seconds: float, grace_s: float
+) -> None:
+    """Those that have ended are committed even after the grace."""
+
+    async def scenario(teams: Teams) -> None:
+        place = Workplace(teams)
+        first = place.workers[await place.start()]
+        long = await place.begin(seconds, keys=8)
+        first.fall_silent()
+        await place.start()
+        await trio.sleep(0.4)
+        if moment == "before":
+            first.drain(trio.current_time() + grace_s)
+        first.decided = trio.Event()
+        first.disconnect()
+        await trio.sleep(0.01)
+        if moment == "attaching":
+            await first.decided.wait()
+        began = trio.current_time()
+        first.drain(began + grace_s)
+        assert await place.finish(long) == [1] * 8
+        await teams.eventually(lambda: first.has_ended)
+        assert trio.current_time() < began + seconds + 1
+
+    simulated()(scenario)()
+
+
+@simulated()
+async def test_a_drain_waits_only_briefly_for_a_node(teams: Teams) -> None:
+    """The worker has outcomes that may not be committed, and much of its grace is left."""
+    place = Workplace(teams)
+    host = await place.start()
+    await place.finish(await place.begin(0))
+    worker = place.workers[host]
+    teams.cluster.crash("a")
+    await trio.sleep(0.5)
+    worker.drain(trio.current_time() + 30)
+    await trio.sleep(REPORT_WAIT_S + 0.3)
+    assert worker.has_ended
 
 
 @pytest.mark.parametrize("is_erased", [True, pytest.param(False, marks=FULL)])

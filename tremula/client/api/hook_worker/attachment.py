@@ -36,6 +36,7 @@ RETRY_S_FIRST: Final = 0.1  # between two sessions; it doubles until one becomes
 RETRY_S_MAX: Final = 5.0
 LEADERLESS_RETRY_S: Final = 0.5
 WATCH_INTERVAL_S: Final = 0.1
+REPORT_WAIT_S: Final = 2.0  # for a node that commits the last outcomes of a drain; see `_deadline`
 _REFUSING_ERRORS: Final = (Forbidden, LimitExceeded, Malformed, Unauthorized)
 TOO_OLD: Final = "the cluster cannot run hooks in workers: upgrade all of its nodes"
 
@@ -77,11 +78,13 @@ class HookAttachment:
         self._is_cluster_too_old = False
         self._is_draining = False
         self._stop_at = inf
+        self._report_by = inf
         self._backoff = trio.CancelScope()
 
     def drain(self, stop_at: float) -> None:
         """Take no more events, and stop the attempts that still run at this time."""
         self._stop_at = min(self._stop_at, stop_at)
+        self._report_by = min(self._report_by, trio.current_time() + REPORT_WAIT_S)
         self._is_draining = True
         self._backoff.cancel()
         if self._session is not None:
@@ -90,20 +93,25 @@ class HookAttachment:
     async def keep_attached(self, dispatcher: Dispatcher) -> None:
         """Return after the drain, or when no hook is accepted."""
         retry_s = RETRY_S_FIRST
-        while not self._is_draining:
+        while not self._has_drained():
             if self._executor.can_start:
                 session = await self._run_session(dispatcher)
                 if session.ready.is_set():
                     retry_s = RETRY_S_FIRST
                 elif isinstance(session.error, NoLeader):
                     retry_s = min(retry_s, LEADERLESS_RETRY_S)
-            if self._is_draining or self._gives_up():
+            if self._has_drained() or self._gives_up():
                 break
-            self._calls.stop_expiring()
+            self._limit_attempts()
+            is_urgent = self._calls.running or self._is_draining
             with trio.CancelScope() as self._backoff:
-                await trio.sleep(RETRY_S_FIRST if self._calls.running else retry_s)
+                await trio.sleep(RETRY_S_FIRST if is_urgent else retry_s)
             retry_s = min(2 * retry_s, RETRY_S_MAX)
         await self._calls.stop_all()
+
+    def _has_drained(self) -> bool:
+        is_late = trio.current_time() >= self._report_by
+        return self._is_draining and (is_late or not self._calls.has_survivors)
 
     def _gives_up(self) -> bool:
         keeps_trying = self._has_deployed and self._keeps_trying
@@ -118,6 +126,8 @@ class HookAttachment:
         identity = WorkerIdentity(self._name, self._secret, self._sessions)
         session = self._session_type(identity, self._calls, hooks, self._decide, self._has_deployed)
         self._session = session
+        if self._is_draining:
+            session.drain()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._announce, session)
             nursery.start_soon(self._watch, session)
@@ -162,8 +172,23 @@ class HookAttachment:
 
     async def _watch(self, session: HookSession) -> None:
         """Leave the events to other workers after the drain, or while no process starts."""
-        while self._executor.can_start and trio.current_time() < self._stop_at:
-            self._calls.stop_expiring()
+        while self._executor.can_start and trio.current_time() < self._deadline(session):
+            self._limit_attempts()
             session.report_stalls()
             await trio.sleep(WATCH_INTERVAL_S)
         session.end()
+
+    def _deadline(self, session: HookSession) -> float:
+        """A drain between sessions needs a new one, or finished attempts would be repeated."""
+        if not session.drains_when_ready:
+            return self._stop_at
+        return max(self._stop_at, self._report_by) if session.ready.is_set() else self._report_by
+
+    def _limit_attempts(self) -> None:
+        """Stop the attempts whose lease or grace ends. A drain waits for the others."""
+        self._calls.stop_expiring()
+        now = trio.current_time()
+        if now >= self._stop_at:
+            self._calls.stop(lambda call: not call.is_stopped)
+        elif self._is_draining and self._calls.running:
+            self._report_by = now + REPORT_WAIT_S

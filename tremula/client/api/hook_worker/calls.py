@@ -164,6 +164,11 @@ class HookCalls:
         self._endpoint: Endpoint | None = None
         self.move: tuple[Endpoint, Endpoint] | None = None  # see `AttemptRequest`
 
+    @property
+    def has_survivors(self) -> bool:
+        """Whether a next session would have attempts or outcomes to commit."""
+        return bool(self.running or self.ended)
+
     def note_endpoint(self, endpoint: Endpoint | None) -> None:
         """Record where a new session is attached."""
         if self._endpoint and endpoint and endpoint != self._endpoint:

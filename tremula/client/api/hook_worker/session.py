@@ -76,6 +76,7 @@ class HookSession:
         self.ready = trio.Event()  # the node has joined the hooks' groups
         self.is_over = False
         self.error: TremulaError | None = None  # why it is over, unless it has drained
+        self.drains_when_ready = False
         self.lease_until = -inf
         self.link: Link | None = None
         self.hazards = HazardReporter(partial(self.send, worker_session.HAZARD))
@@ -90,6 +91,7 @@ class HookSession:
         self._heartbeat_s = inf
         self._has_begun = False
         self._can_continue = False  # whether its attempts may survive it
+        self._has_survivors = calls.has_survivors  # of an earlier session
         self._stalled: list[str] = []
         self._outbox: list[Message] = []
         self._changed = trio.Event()
@@ -115,8 +117,9 @@ class HookSession:
 
     def drain(self) -> None:
         """Let the node end the session when it has committed the running attempts."""
-        self._can_continue = False
-        if self.attached.is_set():
+        if self._has_survivors and not self.ready.is_set():
+            self.drains_when_ready = True  # the node would end it without adopting them
+        elif self.attached.is_set():
             self.send(worker_session.DRAIN)
         else:
             self.end()
@@ -196,6 +199,8 @@ class HookSession:
                 case [worker_session.READY, *_]:
                     self._calls.stop(lambda call: call.leased_by is not self)
                     self.ready.set()
+                    if self.drains_when_ready:
+                        self.send(worker_session.DRAIN)
                 case [worker_session.STANDBY, name, reason, *_]:
                     self._on_standby(name, reason)
                 case [worker_session.WARNING, name, text, *_]:
