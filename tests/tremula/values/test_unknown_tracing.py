@@ -283,6 +283,11 @@ def test_rebuilt_records_get_what_plain_data_would_keep(rows: Any, change: Any) 
             rows_of("team points", ("a", 5), ("a", 8), ("b", 3), ("b", 4)),
             deriving("points", 8, 5, 4, 3),
         ),
+        (rows_of("start", ("09:00",), ("09:30",)), deriving("start", "09:30", "10:00")),
+        (
+            rows_of("a b", ("zoe", "bob"), ("bob", "ann")),
+            lambda rows: [r | {"a": min(r["a"], r["b"]), "b": max(r["a"], r["b"])} for r in rows],
+        ),
     ],
 )
 def test_derived_values_that_look_sorted_keep_the_result_of_the_last_release(
@@ -293,6 +298,28 @@ def test_derived_values_that_look_sorted_keep_the_result_of_the_last_release(
     assert "hazard lost_fields" in caplog.text
     monkeypatch.setenv("TREMULA_STRICT", "true")
     assert "tag" not in str(rebuilt(rows, change))
+
+
+@pytest.mark.parametrize(
+    ("ids", "select"),
+    [
+        ((71, 33), sorted_by("id")),
+        ((71, 33), lambda rows: [each for each in rows if each["id"] != 71]),
+        ((1, 2, 3), lambda rows: [each for each in rows if each["id"] != 1]),
+    ],
+)
+def test_a_string_that_a_position_gives_identifies_no_record(
+    ids: Any, select: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The ids contradict it."""
+    monkeypatch.setenv("TREMULA_STRICT", "true")
+    roles = ["primary", "backup", "spare"]
+
+    def change(rows: list[Any]) -> list[Any]:
+        return [each | {"role": role} for each, role in zip(select(rows), roles, strict=False)]
+
+    assert "tag" not in str(rebuilt(rows_of("id role", *zip(ids, roles, strict=False)), change))
+    assert "hazard lost_fields" in caplog.text
 
 
 def test_lists_in_a_list_may_be_sorted() -> None:

@@ -54,10 +54,10 @@ class _Evidence:
         names = self._names - self._running
         if not (len(pairs) == len(self._objects) and self._is_enough_to_move(self._names)):
             pairs = self._by_kept_values(names) or self._by_text(names & self._texts)
+        if self._is_disputed(pairs):
+            return Match({}, self._places)
         if self._moves(pairs):
-            # Sorting and renumbering looks like deriving the other values again beside fixed ids.
-            is_disputed = any(self._stays_against(name, pairs) for name in self._names)
-            return Match({}, self._places) if is_disputed else Match(pairs, {})
+            return Match(pairs, {})
         if any(map(self._identifies_in_place, names)) and not any(map(self._is_permuted, names)):
             return Match(self._places, {})
         return Match(pairs, {n: place for n, place in self._places.items() if n not in pairs})
@@ -115,6 +115,30 @@ class _Evidence:
         moved = {name for name in self._distinguishing(names) if not self._is_in_place(name)}
         fixed = moved - self._running
         return bool(fixed & self._texts or (fixed and len(moved) > 1))
+
+    def _is_disputed(self, pairs: Pairs) -> bool:
+        """Whether other values contradict these pairs. A function may have derived either."""
+        # Renumbering is common. But without places, nothing is lost that 0.7 has kept.
+        for name in self._names - self._running if self._places else self._names:
+            links = _links(_by_value(self._made[name]), _by_value(self._stored[name]))
+            if any(pairs.get(record, source) != source for record, source in links):
+                return True
+        if not (self._places and self._moves(pairs)):
+            return False
+        if len(pairs) < len(self._records):  # times that have shifted by one slot, for example
+            return True
+        return any(self._stays_against(name, pairs) for name in self._names) or any(
+            self._has_swapped_fields(record, place)
+            for record, place in self._places.items()
+            if pairs[record] != place
+        )
+
+    def _has_swapped_fields(self, record: int, place: int) -> bool:
+        """Whether a record has the values of the object in its place, under other names."""
+        rows = self._records[record], self._objects[place]
+        names = rows[0].keys() & rows[1].keys()
+        made, stored = ([row[name] for name in names] for row in rows)
+        return made != stored and Counter(made) == Counter(stored)
 
     def _stays_against(self, name: Hashable, pairs: Pairs) -> bool:
         """Whether a column is as it was stored, although the pairs say that it has changed."""
