@@ -104,6 +104,17 @@ class WorkerService(HookService):
         """Start no attempt between now and the call of `stop`."""
         self._stopping = True
 
+    def start_only_survivors(self) -> None:
+        self._attempts.starts_new = False
+
+    @property
+    def has_survivors(self) -> bool:
+        """Whether attempts of the worker's earlier sessions may yet become its own."""
+        unadopted = self._lanes.handovers.resumption.survivors.values()
+        if not self.is_settled and any(each.by_key for each in unadopted):
+            return True
+        return any(work.scheduler.survivors for work in self.works)
+
     def recheck_worker(self) -> None:
         """Note that the worker may have become able or unable to run code."""
         self._lanes.mark_stale(self.lanes)

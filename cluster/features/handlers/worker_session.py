@@ -87,7 +87,8 @@ class WorkerSession:
         self._granted_ms = 0  # the worker's lease ends no later than this
         self._draining = trio.Event()
         self._drain_error: TremulaError | None = None
-        self._is_leaving = False  # the worker itself has asked to drain, and will not reconnect
+        self._is_leaving = False  # the worker itself has asked to drain
+        self._drain_by_ms = inf  # until then, that drain waits for the adoption of survivors
         self._has_begun = False  # the worker has survived the start-up of its code
         self._lost: dict[str, list[int]] = {}  # the revisions that ran when it vanished, by handler
         self._missed: set[tuple[str, str]] = set()  # the pairs of handlers in `warn_of_miss`
@@ -194,8 +195,7 @@ class WorkerSession:
                     if any(each.name == handler for each in own):
                         self._node.hooks.record_hazard(handler, function, kind, text)
                 case [messages.DRAIN, *_]:
-                    self._is_leaving = True
-                    self.drain()
+                    self._leave()
                 case [protocol.NEXT | protocol.CUT, *_]:
                     raise Malformed("expected [14, id, outcomes, output] or [15, id]")
                 case [protocol.DONE | messages.HEARTBEAT, *_]:
@@ -209,6 +209,15 @@ class WorkerSession:
         is_own = any(each.name == miss.handler for each in self._service.handlers)
         if is_own and self.port.may_list_timers(miss.other):
             self._send((messages.WARNING, miss.handler, miss.text))
+
+    def _leave(self) -> None:
+        """Drain, but first let the survivors become attempts, which a stopping service does not."""
+        self._is_leaving = True
+        if self._service is not None and self._service.has_survivors:
+            self._service.start_only_survivors()
+            self._drain_by_ms = min(self._drain_by_ms, lease_clock_ms() + self._lease_ms)
+        else:
+            self.drain()
 
     def drain(self, error: TremulaError | None = None) -> None:
         """Start no more attempts, and end the stream with `error` after the last checkpoint."""
@@ -228,7 +237,7 @@ class WorkerSession:
 
     def _can_move(self) -> bool:
         has_other_nodes = self._caller.slow_notice_at < inf
-        can_resume = bool(self._resumption.suffix) and has_other_nodes and not self._is_leaving
+        can_resume = bool(self._resumption.suffix) and has_other_nodes
         return can_resume and self._service is not None and self._service.can_move
 
     def _move(self, service: WorkerService, drain_began_ms: float) -> None:
@@ -301,7 +310,7 @@ class WorkerSession:
 
         A worker that is killed while it drains is being replaced, so no event is to blame.
         """
-        if self._has_begun and not self._draining.is_set():
+        if self._has_begun and not (self._is_leaving or self._draining.is_set()):
             self._lost = self._runner.running()
 
     async def _record_losses(self, service: WorkerService, names: Sequence[str]) -> None:
@@ -357,6 +366,8 @@ class WorkerSession:
             await trio.sleep(self._check_ms / 1000)
             now_ms = lease_clock_ms()
             self._count_silence(self._silent_checks + 1)
+            if self._is_leaving and (now_ms > self._drain_by_ms or not service.has_survivors):
+                self.drain()
             leaderless_ms = 0 if self._node.leader else leaderless_ms + self._check_ms
             draining_ms += 0 if self._drain_error is None else self._check_ms
             if service.needs_membership and not self._node.hooks.needs_long_leases():

@@ -60,6 +60,7 @@ class Attempts:
     _on_end: Callable[[str], None]  # gets the handler's name after an attempt: another may start
 
     def __post_init__(self) -> None:
+        self.starts_new = True  # otherwise, only a worker's survivors become attempts
         self.failure_reporter = FailureReporter(self._port)
         self._slots = Slots(self._limits.attempts_in_flight_max)
 
@@ -89,7 +90,7 @@ class Attempts:
             for work in works:
                 if not self._slots.has_slot(work, now_ms):
                     continue
-                items = work.take(now_ms, blocked.get(work.definition.name))
+                items = work.take(now_ms, blocked.get(work.definition.name), self.starts_new)
                 if items:
                     following = self._take_following(work, items[0]) if has_series else ()
                     if following:

@@ -352,11 +352,13 @@ class HandlerWork:
         """Return whether the breaker or the rate limit holds the whole handler, or None."""
         return self.scheduler.handler_hold(now_ms)
 
-    def take(self, now_ms: int, blocked: Blocked | None = None) -> Sequence[Item]:
+    def take(
+        self, now_ms: int, blocked: Blocked | None = None, starts_new: bool = True
+    ) -> Sequence[Item]:
         """Return the events for the next attempt, if one may start now. Hot path.
 
         Several events form a batch from one partition, in log order. `blocked` returns whether an
-        event must wait for another handler.
+        event must wait for another handler. Without `starts_new`, only survivors are taken.
         """
         scheduler = self.scheduler
         scheduler.now_ms = now_ms
@@ -370,7 +372,7 @@ class HandlerWork:
                 item.survivor.has_slot = False
                 return [item]
             self._surviving.pop()
-        while self.running < self.definition.concurrency:
+        while starts_new and self.running < self.definition.concurrency:
             key = scheduler.turns.next_key(now_ms)
             if key is None or self.awaits_checkpoint:
                 break

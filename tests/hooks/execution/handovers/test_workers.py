@@ -389,7 +389,7 @@ def test_survivors_finish_in_partitions_that_have_moved(drains: bool) -> None:
 def test_a_drain_without_a_session_still_commits_its_attempts(
     moment: str, seconds: float, grace_s: float
 ) -> None:
-    """Those that have ended are committed even after the grace."""
+    """Attempts that have ended are committed even after the grace."""
 
     async def scenario(teams: Teams) -> None:
         place = Workplace(teams)
@@ -414,18 +414,67 @@ def test_a_drain_without_a_session_still_commits_its_attempts(
     simulated()(scenario)()
 
 
+@pytest.mark.parametrize("fault", ["power_loss", "isolate"])
+def test_a_drain_outlasts_the_loss_of_its_node(fault: str) -> None:
+    """The attempts end long before the worker notices that. A cut-off node starts further ones."""
+
+    async def scenario(teams: Teams) -> None:
+        place, cluster = Workplace(teams), teams.cluster
+        node, *others = sorted(cluster.names, key=lambda name: name == cluster.leader)
+        teams.admin = await teams.connect(await teams.token("other", "admin"), others[0])
+        worker = place.workers[await place.start(node)]
+        sent = await place.begin(0.5)
+        sent += [await teams.admin.publish("work", 0.01, key="long0") for _ in range(8)]
+        await trio.sleep(0.1)
+        if fault == "isolate":
+            cluster.partition(node, others)
+            await teams.eventually(lambda: all(map(place.runs_of, sent)))
+        else:
+            cluster.power_loss(node)
+        worker.drain()
+        await teams.eventually(lambda: worker.has_ended)
+        await place.start(others[0])
+        assert await place.finish(sent) == [1] * 12
+        cluster.heal()
+
+    simulated(nodes=3)(scenario)()
+
+
 @simulated()
-async def test_a_drain_waits_only_briefly_for_a_node(teams: Teams) -> None:
-    """The worker has outcomes that may not be committed, and much of its grace is left."""
+async def test_a_drain_without_a_session_starts_nothing(teams: Teams) -> None:
+    """The next worker gets the later events of its keys."""
     place = Workplace(teams)
-    host = await place.start()
-    await place.finish(await place.begin(0))
-    worker = place.workers[host]
-    teams.cluster.crash("a")
-    await trio.sleep(0.5)
-    worker.drain(trio.current_time() + 30)
-    await trio.sleep(REPORT_WAIT_S + 0.3)
-    assert worker.has_ended
+    worker = place.workers[await place.start()]
+    worker.fall_silent()
+    sent = await place.begin(0.1)
+    sent += [await teams.admin.publish("work", 0, key=f"long{n}") for n in range(4)]
+    await trio.sleep(0.2)
+    worker.disconnect()
+    await trio.sleep(0.01)
+    started = len(place.runs)
+    worker.drain()
+    await teams.eventually(lambda: worker.has_ended)
+    assert len(place.runs) == started
+    await place.start()
+    assert await place.finish(sent) == [1] * 8
+
+
+@pytest.mark.parametrize(("outage_s", "wait_s"), [(0.5, REPORT_WAIT_S), (10, 0)])
+def test_a_drain_waits_only_briefly_for_a_node(outage_s: float, wait_s: float) -> None:
+    """The worker has outcomes that may not be committed, and much of its grace is left."""
+
+    async def scenario(teams: Teams) -> None:
+        place = Workplace(teams)
+        host = await place.start()
+        await place.finish(await place.begin(0))
+        worker = place.workers[host]
+        teams.cluster.crash("a")
+        await trio.sleep(outage_s)
+        worker.drain(trio.current_time() + 30)
+        await trio.sleep(wait_s + 0.3)
+        assert worker.has_ended
+
+    simulated()(scenario)()
 
 
 @pytest.mark.parametrize("is_erased", [True, pytest.param(False, marks=FULL)])

@@ -180,15 +180,16 @@ class HookAttachment:
 
     def _deadline(self, session: HookSession) -> float:
         """A drain between sessions needs a new one, or finished attempts would be repeated."""
-        if not session.drains_when_ready:
+        if not session.is_only_for_survivors:
             return self._stop_at
         return max(self._stop_at, self._report_by) if session.ready.is_set() else self._report_by
 
     def _limit_attempts(self) -> None:
-        """Stop the attempts whose lease or grace ends. A drain waits for the others."""
+        """Stop the attempts whose lease or grace ends. A drain waits for the others' commits."""
         self._calls.stop_expiring()
-        now = trio.current_time()
+        now, session = trio.current_time(), self._session
+        is_served = session is not None and session.ready.is_set() and not session.is_over
         if now >= self._stop_at:
             self._calls.stop(lambda call: not call.is_stopped)
-        elif self._is_draining and self._calls.running:
+        elif self._is_draining and (self._calls.running or is_served):
             self._report_by = now + REPORT_WAIT_S

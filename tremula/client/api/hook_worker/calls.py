@@ -166,8 +166,9 @@ class HookCalls:
 
     @property
     def has_survivors(self) -> bool:
-        """Whether a next session would have attempts or outcomes to commit."""
-        return bool(self.running or self.ended)
+        """Whether a next session would have attempts or recent outcomes to commit."""
+        oldest = trio.current_time() - OUTCOME_KEPT_S
+        return bool(self.running or (self.ended and self.ended[-1][0] >= oldest))
 
     def note_endpoint(self, endpoint: Endpoint | None) -> None:
         """Record where a new session is attached."""

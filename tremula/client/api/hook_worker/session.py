@@ -76,7 +76,7 @@ class HookSession:
         self.ready = trio.Event()  # the node has joined the hooks' groups
         self.is_over = False
         self.error: TremulaError | None = None  # why it is over, unless it has drained
-        self.drains_when_ready = False
+        self.is_only_for_survivors = False  # it has begun to drain before the node has adopted them
         self.lease_until = -inf
         self.link: Link | None = None
         self.hazards = HazardReporter(partial(self.send, worker_session.HAZARD))
@@ -117,9 +117,9 @@ class HookSession:
 
     def drain(self) -> None:
         """Let the node end the session when it has committed the running attempts."""
-        if self._has_survivors and not self.ready.is_set():
-            self.drains_when_ready = True  # the node would end it without adopting them
-        elif self.attached.is_set():
+        self._has_survivors &= self._calls.has_survivors  # their outcomes may have grown old
+        self.is_only_for_survivors |= self._has_survivors and not self.ready.is_set()
+        if self.attached.is_set() or self._has_survivors:
             self.send(worker_session.DRAIN)
         else:
             self.end()
@@ -199,8 +199,6 @@ class HookSession:
                 case [worker_session.READY, *_]:
                     self._calls.stop(lambda call: call.leased_by is not self)
                     self.ready.set()
-                    if self.drains_when_ready:
-                        self.send(worker_session.DRAIN)
                 case [worker_session.STANDBY, name, reason, *_]:
                     self._on_standby(name, reason)
                 case [worker_session.WARNING, name, text, *_]:
