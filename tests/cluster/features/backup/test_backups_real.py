@@ -97,8 +97,8 @@ async def test_a_backup_under_load_is_a_state_that_existed(tmp_path: Path) -> No
                 created = await cluster.cli("backup", *arguments, via=[follower])
                 is_done = True
             assert created.returncode == 0, created.stderr
-            events = await client.read_events(acknowledged, pattern="hooks.audit.changed")
-            assert ["backup.start" in repr(event) for event in events.events] == [True]
+            events = client.every_event(pattern="hooks.audit.changed", from_revision=acknowledged)
+            assert ["backup.start" in repr(event) async for event in events] == [True]
         await until(lambda: not open_copies(cluster.nodes[follower]))
         assert "age_seconds" in metrics(cluster.nodes[follower])
         await cluster.kill(*(name for name in cluster.nodes if name != follower))
