@@ -29,6 +29,7 @@ from websockets.sync.client import connect
 from cluster.core.api.validation import without_null
 from cluster.gateway.requests.route_call import PREFIX, STREAM_PATH
 from cluster.gateway.routes.table import ROUTES, Route
+from cluster.gateway.webhooks.incoming_events import KEY_REUSED
 from hooks.configuration import keys
 from hooks.configuration import vetoes as veto_config
 from tests.cluster.gateway.examples import (
@@ -160,6 +161,8 @@ def check(live: LiveGateway, sent: bytes) -> HttpResponse:
     # A precondition may be checked by a transaction, which is committed even if its compares fail.
     is_refused = response.status >= 400 and response.status != HTTPStatus.PRECONDITION_FAILED
     after = live.commits()
+    if sent.startswith(f"POST {INCOMING} ".encode()) and KEY_REUSED.encode() in response.body:
+        before["txn"] = before.get("txn", 0) + 1  # a transaction has found the key in use
     if response.status == HTTPStatus.NOT_FOUND:  # only a committed renewal finds its lease gone
         before["lease.renew"] = after["lease.renew"] = 0
     assert not is_refused or after == before, summary
