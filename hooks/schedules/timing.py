@@ -193,7 +193,9 @@ def local_time_ms(timing: Timing, slot_ms: int) -> int | None:
     """
     if timing.cron is None or timing.zone == "UTC":
         return None
-    return _instant(_local(slot_ms, _zone(timing.zone)).replace(tzinfo=UTC))
+    local_ms = _instant(_local(slot_ms, _zone(timing.zone)).replace(tzinfo=UTC))
+    # A clock that was never set shows 1969 west of Greenwich, and the log takes no negative time.
+    return local_ms if local_ms >= 0 else None
 
 
 def moved_slot(timing: Timing, slot_ms: int, slot_local_ms: int, now_ms: int) -> int | None:

@@ -135,6 +135,7 @@ def test_a_shown_quantity_parses_back(number: int) -> None:
     st.just(NOW_MS) | st.integers(0, 2**48),
 )
 @example({"when": "@daily", "zone": "a/" * 3_000 + "b"}, NOW_MS)
+@example({"when": "* * * * *", "zone": "Pacific/Apia"}, 0)
 def test_a_timing_can_be_stored_and_fired(fields: dict[str, Any], after_ms: int) -> None:
     """A parsed timing survives serialization, and its slots strictly increase."""
     try:
