@@ -313,6 +313,7 @@ def group_fetch(
     nests="effects",
     vetoed=ALL_EFFECTS,
     wakes_fetches=True,
+    also="causes",
     halve="cluster.core.server.splitting:halve_settle",
     is_urgent=True,
 )

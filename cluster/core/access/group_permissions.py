@@ -143,15 +143,26 @@ def needs_for_contents(name: str, connection: apsw.Connection) -> Needs:
 def needs_for_checkpoint(name: str, revisions: list[Any], connection: apsw.Connection) -> Needs:
     """Return the needs for the events of a checkpoint's effects, followed by its dead letters.
 
-    A member can name any revision of the log. An effect inherits the correlation id of that event,
-    and a dead letter copies it. One that this node does not have yet could be any event.
+    A member can name any revision of the log, and a dead letter copies that event. One that this
+    node does not have yet could be any event.
     """
-    if not revisions or (group := load_group(connection, name)) is None:
-        return ()
-    checked = sorted(islice(filter(is_count, revisions), CHECKPOINT_CHECKED_MAX))
-    if checked and checked[-1] > last_revision(connection):
+    newest = max(islice(filter(is_count, revisions), CHECKPOINT_CHECKED_MAX), default=0)
+    if newest and newest > last_revision(connection) and load_group(connection, name):
         return ALL_DATA
-    return _needs_for_revisions(group, checked, connection)
+    return needs_for_causes(name, revisions, connection)
+
+
+def needs_for_causes(name: str, revisions: list[Any], connection: apsw.Connection) -> Needs:
+    """Yield the needs for reading the events whose correlation ids a member's effects inherit.
+
+    A lease proves nothing, because any caller can act under the id of the member that holds it.
+    """
+    if not revisions or (group := _event_group(name, connection)) is None:
+        return
+    if name.startswith(QUEUE_PREFIX):  # `needs_for_working` has taken it for a queue
+        yield from needs_for_pattern(group.pattern)
+    checked = sorted(islice(filter(is_count, revisions), CHECKPOINT_CHECKED_MAX))
+    yield from _needs_for_revisions(group, checked, connection)
 
 
 def needs_for_handler(handler: str, connection: apsw.Connection) -> Needs:

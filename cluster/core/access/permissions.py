@@ -26,7 +26,7 @@ from cluster.core.access.event_permissions import ALL_DATA, ALL_KEYS, Keys, need
 from cluster.core.access.rules import Needs, NeedsFunction, feature_rules
 from cluster.core.machine.access.grants import ADMIN, ALL_TOPICS, Grant, Need
 from hooks.attempts.job_submission import EVENT_TYPE
-from pubsub.group_state.effect_unit import operations_of
+from pubsub.group_state.effect_unit import operations_of, revision_of
 from pubsub.log import last_revision
 from pubsub.publishing import replies
 from tremula.errors import LimitExceeded, Malformed, Overloaded
@@ -264,6 +264,11 @@ def _checkpoint(args: Args, connection: apsw.Connection) -> Needs:
     return group_permissions.needs_for_checkpoint(args.group, revisions, connection)
 
 
+def _settle(args: Args, connection: apsw.Connection) -> Needs:
+    revisions = [revision_of(unit) for unit in as_list(args.effects)]
+    return group_permissions.needs_for_causes(args.group, revisions, connection)
+
+
 def _edit(args: Args, connection: apsw.Connection) -> Needs:
     """Editing a dead letter delivers data that the original publisher did not send."""
     yield from _manage_group(args, connection)
@@ -350,6 +355,7 @@ _RULES: Final[dict[str, NeedsFunction]] = {
         args.group, as_text(args.member), args.ttl_ms, state
     ),
     "named events": _checkpoint,
+    "causes": _settle,
     "start": _restart_handler,
     "handler contents": by_first_argument(group_permissions.needs_for_handler),
 }

@@ -35,8 +35,7 @@ ROWS: Final = [row for row in REQUESTS.values() if row.kind not in (Kind.INTERNA
 READS: Final = (Kind.NODE_INFO, Kind.READ, Kind.PAGE, Kind.SEARCH, Kind.QUERY, Kind.STREAM)
 READS_KEYS: Final = {
     "keys.read key", "range()", "prefix()", "txn()", "lock.read()", "locks.read()", "etcd.range()",
-    "etcd.get()",
-    "etcd.txn()", "counter()",
+    "etcd.get()", "etcd.txn()", "counter()", "read_set()",
 }  # fmt: skip
 LISTS_NAMES: Final = {"observe", "topics.read:hooks.>"}
 
