@@ -52,9 +52,11 @@ def _request(row: Request, schemas: dict[Any, Schema]) -> Iterator[str]:
         )
     result = schemas[row.result]
     grant = f"`{grant_of(row.permission)}`" if row.permission else "none"
+    if row.also or row.handles:
+        grant += ", and grants for the state it refers to"
     lines = [
         f"- Result: {type_name(result, _LINK)}. {description_of(result)}".rstrip(),
-        f"- Permission: {grant}{', and grants for the state it refers to' if row.also else ''}.",
+        f"- Permission: {grant}.",
     ]
     if row.for_owner:
         lines.append(f"- For the webhooks of one owner: `{owner_grant_of(row)}`.")

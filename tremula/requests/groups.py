@@ -253,7 +253,7 @@ def group_rebalance(elapsed_ms: Count) -> int:
     guard="group",
     nests="effects",
     vetoed=ALL_EFFECTS,
-    also="named events",
+    handles="checkpoint",
     halve="cluster.core.server.splitting:halve_checkpoint",
     arguments_since=(13, 14, 15, 15),
     is_urgent=True,
@@ -313,7 +313,7 @@ def group_fetch(
     nests="effects",
     vetoed=ALL_EFFECTS,
     wakes_fetches=True,
-    also="causes",
+    handles="settle",
     halve="cluster.core.server.splitting:halve_settle",
     is_urgent=True,
 )

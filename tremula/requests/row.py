@@ -110,6 +110,7 @@ class _Columns(NamedTuple):
     is_urgent: bool = False  # keeps accepted work alive or completes it, so it passes new work
     in_txn: bool = False  # a read that a transaction may contain
     also: str = ""  # further grants that depend on the state (cluster/core/access/permissions.py)
+    handles: str = ""  # the same for the events or jobs that it reports on, which it must read
     # how a webhook's owner may send it (cluster/features/webhooks/owner_permissions.py)
     for_owner: str = ""
     # how `handlers.manage` allows it (cluster/features/handlers/permissions.py)

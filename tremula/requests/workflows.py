@@ -56,6 +56,7 @@ def _from_worker(
         nests="effects" if vetoed else "",
         vetoed=vetoed,
         also=also,
+        handles="run",
         is_sent_once=is_sent_once,
         is_urgent=True,
     )

@@ -26,7 +26,7 @@ from cluster.core.access.event_permissions import (
     needs_for_pattern,
     needs_for_topic,
 )
-from cluster.core.access.rules import Needs, feature_rules
+from cluster.core.access.rules import Needs, needs_for_origin
 from cluster.core.machine.access.grants import ALL_NAMES, Need, concealed
 from hooks.configuration.definition import GROUP_PREFIX, handler_of
 from hooks.replicated import handler_groups
@@ -34,10 +34,10 @@ from pubsub.consumer_groups import membership
 from pubsub.group_state import dead_letter_copies, group_settings
 from pubsub.group_state.competing_tables import unpack_events
 from pubsub.group_state.group_tables import Group, load_group
-from pubsub.group_state.job_tables import event_of, is_queue
+from pubsub.group_state.job_tables import event_of, is_queue, summary_of
 from pubsub.log import last_revision
 from pubsub.lookup import EventLookup
-from tremula.events.addressing import recipient, resolve
+from tremula.events.addressing import EVENT_TYPE, recipient, resolve
 from tremula.events.catalogue import TRIGGERED
 from tremula.events.topics import compiled, split_patterns
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -68,10 +68,9 @@ def needs_for_group_pattern(name: str, connection: apsw.Connection) -> Needs:
 
 
 def needs_for_working(name: str, connection: apsw.Connection) -> Needs:
-    """Yield the needs of a group's member. The hot path of queues reads no state."""
+    """Yield the needs of a group's member."""
     yield need_for_name("work", name)
-    if not name.startswith(QUEUE_PREFIX):
-        yield from needs_for_group_pattern(name, connection)
+    yield from needs_for_group_pattern(name, connection)
 
 
 def needs_for_member(member: str, connection: apsw.Connection) -> Needs:
@@ -140,29 +139,22 @@ def needs_for_contents(name: str, connection: apsw.Connection) -> Needs:
     yield from _needs_for_revisions(group, sorted(pending)[:PENDING_CHECKED_MAX], connection)
 
 
-def needs_for_checkpoint(name: str, revisions: list[Any], connection: apsw.Connection) -> Needs:
-    """Return the needs for the events of a checkpoint's effects, followed by its dead letters.
+def needs_for_handled(name: str, revisions: list[Any], connection: apsw.Connection) -> Needs:
+    """Yield the needs for reading the events or jobs that a member claims to have handled.
 
-    A member can name any revision of the log, and a dead letter copies that event. One that this
-    node does not have yet could be any event.
+    Its effects inherit their correlation ids, and a dead letter copies its event. A lease proves
+    nothing: it includes what the fetch has hidden, and any caller can act under any member's id.
     """
-    newest = max(islice(filter(is_count, revisions), CHECKPOINT_CHECKED_MAX), default=0)
-    if newest and newest > last_revision(connection) and load_group(connection, name):
-        return ALL_DATA
-    return needs_for_causes(name, revisions, connection)
-
-
-def needs_for_causes(name: str, revisions: list[Any], connection: apsw.Connection) -> Needs:
-    """Yield the needs for reading the events whose correlation ids a member's effects inherit.
-
-    A lease proves nothing, because any caller can act under the id of the member that holds it.
-    """
-    if not revisions or (group := _event_group(name, connection)) is None:
-        return
-    if name.startswith(QUEUE_PREFIX):  # `needs_for_working` has taken it for a queue
-        yield from needs_for_pattern(group.pattern)
     checked = sorted(islice(filter(is_count, revisions), CHECKPOINT_CHECKED_MAX))
-    yield from _needs_for_revisions(group, checked, connection)
+    if not checked:
+        return
+    if checked[-1] > last_revision(connection):
+        yield from ALL_DATA  # this node does not have it yet, so it could be any event
+    elif (group := _event_group(name, connection)) is not None:
+        yield from _needs_for_revisions(group, checked, connection)
+    else:
+        for job_id in checked:
+            yield from concealed(_needs_for_handled_job(job_id, connection))
 
 
 def needs_for_handler(handler: str, connection: apsw.Connection) -> Needs:
@@ -187,8 +179,8 @@ def needs_for_editing(name: str, revision: Any, connection: apsw.Connection) -> 
     if is_queue(connection, name):
         yield Need("jobs.submit", name.removeprefix(QUEUE_PREFIX))
         if is_count(revision) and event_of(connection, name, revision) is not None:
-            for needs in feature_rules().job_edits.values():
-                yield from concealed(needs(connection, revision))
+            # A run keeps its journal, and a new input could make it send that data elsewhere.
+            yield from concealed(needs_for_origin(connection, revision, is_worker=False))
     elif (group := load_group(connection, name)) is not None:
         yield from (Need("topics.publish", each) for each in split_patterns(group.pattern))
         if is_count(revision) and (
@@ -222,3 +214,18 @@ def _needs_for_revisions(group: Group, revisions: list[int], connection: apsw.Co
             event = None if resolved is None else resolved.event
         if event is not None:
             yield from _needs_beyond_pattern(group, event.topic, event.key)
+
+
+def _needs_for_handled_job(job_id: int, connection: apsw.Connection) -> Needs:
+    """Yield the needs for the event behind a job, in whichever queue this node has that job."""
+    name = connection.execute(
+        "SELECT g.name FROM jobs AS j JOIN consumer_groups AS g ON g.id = group_id"
+        " JOIN job_contents AS c ON c.id = j.id WHERE j.id = ? AND correlation IS NOT NULL",
+        (job_id,),
+    ).get
+    if name is None:  # a job that comes from an event is an effect, and so has a correlation id
+        return
+    yield from needs_for_origin(connection, job_id, is_worker=True)
+    has_event = summary_of(connection, job_id).content_type == EVENT_TYPE
+    if has_event and (job := event_of(connection, name, job_id)) is not None:
+        yield from needs_for_job(job)

@@ -8,7 +8,8 @@ table (tremula/requests/) has one of three forms:
 - the name of a function, such as `txn()`, from `_RULES` below or from a feature (rules.py).
 
 The column `also` names a second function, for needs that depend on the state, such as those for a
-group's dead letters. Arguments are not validated yet, so one of a wrong shape raises Malformed.
+group's dead letters. The column `handles` names a third, for reading the events or jobs that a
+member reports on. Arguments are not validated yet, so one of a wrong shape raises Malformed.
 """
 
 from __future__ import annotations
@@ -42,9 +43,24 @@ SHAPE_ERRORS: Final = (TypeError, ValueError, IndexError, KeyError, AttributeErr
 
 
 def needs_of(row: Request, args: list[Any], connection: apsw.Connection) -> list[Need]:
-    """Return all needs of a request. Raises Malformed if the arguments have the wrong shape."""
+    """Return the needs of a request. Raises Malformed if the arguments have the wrong shape."""
+    return _evaluate(rule_of(row.name), row, args, connection)
+
+
+def needs_of_handled(row: Request, args: list[Any], connection: apsw.Connection) -> list[Need]:
+    """Return the needs for reading what a request reports on. Raises like `needs_of`.
+
+    This reads the log, so call it only if the caller has all that `needs_of` returns.
+    """
+    rule = _RULES.get(row.handles) or feature_rules().needs[row.handles]
+    return _evaluate(rule, row, args, connection)
+
+
+def _evaluate(
+    rule: NeedsFunction, row: Request, args: list[Any], connection: apsw.Connection
+) -> list[Need]:
     try:
-        return list(rule_of(row.name)(named(row.name, args), connection))
+        return list(rule(named(row.name, args), connection))
     except SHAPE_ERRORS:
         raise Malformed(f"{row.name}: the arguments have the wrong shape") from None
 
@@ -261,12 +277,13 @@ def _checkpoint(args: Args, connection: apsw.Connection) -> Needs:
     for row in map(as_list, as_list(args.partitions)):
         dead_letters = as_list(PartitionProgress(*row).dead_letters)
         revisions += (revision for revision, *_ in map(as_list, dead_letters))
-    return group_permissions.needs_for_checkpoint(args.group, revisions, connection)
+    return group_permissions.needs_for_handled(args.group, revisions, connection)
 
 
 def _settle(args: Args, connection: apsw.Connection) -> Needs:
-    revisions = [revision_of(unit) for unit in as_list(args.effects)]
-    return group_permissions.needs_for_causes(args.group, revisions, connection)
+    # A unit without operations only carries a traceparent.
+    revisions = [revision_of(unit) for unit in args.effects if operations_of(unit)]
+    return group_permissions.needs_for_handled(args.group, revisions, connection)
 
 
 def _edit(args: Args, connection: apsw.Connection) -> Needs:
@@ -354,8 +371,9 @@ _RULES: Final[dict[str, NeedsFunction]] = {
     "session": lambda args, state: group_permissions.needs_for_joining(
         args.group, as_text(args.member), args.ttl_ms, state
     ),
-    "named events": _checkpoint,
-    "causes": _settle,
     "start": _restart_handler,
     "handler contents": by_first_argument(group_permissions.needs_for_handler),
+    # By the column `handles`:
+    "checkpoint": _checkpoint,
+    "settle": _settle,
 }

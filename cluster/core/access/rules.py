@@ -77,11 +77,9 @@ class AccessRules(NamedTuple):
     resolvers: Mapping[str, Resolver] = {}
     # Actions that cover only the caller's own resources, each with the one that covers all.
     own_only: Mapping[str, str] = {}
-    # `(connection, grants, queue, job id)`: whether the grants cover the data from which the
-    # feature has made this job.
-    job_checks: Mapping[str, Callable[[apsw.Connection, Grants, str, int], bool]] = {}
-    # `(connection, job id)`: the needs for replacing that data.
-    job_edits: Mapping[str, Callable[[apsw.Connection, int], Needs]] = {}
+    # `(connection, job id, whether the caller may work on its queue)`: the needs for reading the
+    # data from which the feature has made this job.
+    job_origins: Mapping[str, Callable[[apsw.Connection, int, bool], Needs]] = {}
 
 
 @cache
@@ -93,10 +91,16 @@ def feature_rules() -> AccessRules:
     return AccessRules._make(dict(ChainMap(*column)) for column in columns)
 
 
+def needs_for_origin(connection: apsw.Connection, job_id: int, *, is_worker: bool) -> Needs:
+    """Yield the needs for reading the data from which a feature has made a job."""
+    for rule in feature_rules().job_origins.values():
+        yield from rule(connection, job_id, is_worker)
+
+
 def may_read_origin(connection: apsw.Connection, grants: Grants, queue: str, job_id: int) -> bool:
-    """Check whether these grants cover the data from which a feature has made a job."""
-    checks = feature_rules().job_checks.values()
-    return all(check(connection, grants, queue, job_id) for check in checks)
+    """Check whether these grants cover the origin of a job of this queue."""
+    is_worker = first_missing(grants, [Need("jobs.work", queue)]) is None
+    return first_missing(grants, needs_for_origin(connection, job_id, is_worker=is_worker)) is None
 
 
 def is_limited_to_own(grants: Grants | None) -> bool:

@@ -44,7 +44,7 @@ def named_target(view: str) -> TargetRule:
 
 
 def _working(args: Args, grants: Iterable[Grant]) -> list[Target]:
-    """Return the target of a member's request. The grants for a queue depend only on its name."""
+    """Return the target of a member's request. A queue has no pattern that could change."""
     return [] if args.group.startswith(QUEUE_PREFIX) else [("group", [args.group])]
 
 

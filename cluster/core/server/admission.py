@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgpack
 
-from cluster.core.access.permissions import needs_as_owner, needs_of
+from cluster.core.access.permissions import needs_as_owner, needs_of, needs_of_handled
+from cluster.core.access.redaction import restricted
 from cluster.core.access.rules import feature_rules
 from cluster.core.machine.access import revocations, secrets, tickets
 from cluster.core.machine.access import state as access_state
@@ -262,10 +263,14 @@ class Admission:
             if need.resource:  # it names an object, such as a lease, whose state decides the needs
                 resolve = feature_rules().resolvers[need.action]
                 resolved = resolve(needs, rights.principal, grants, connection, is_current)
-                return first_missing(grants, resolved)
-        missing = first_missing(grants, needs)
-        if missing and (own := needs_as_owner(row, args, grants, connection)) is not None:
-            return first_missing(grants, own)
+                missing = first_missing(grants, resolved)
+                break
+        else:
+            missing = first_missing(grants, needs)
+            if missing and (own := needs_as_owner(row, args, grants, connection)) is not None:
+                missing = first_missing(grants, own)
+        if missing is None and row.handles and restricted(grants) is not None:
+            return first_missing(grants, needs_of_handled(row, args, connection))
         return missing
 
     def clients_with_changed_rights(self, connections: Iterable[C]) -> list[C]:

@@ -20,11 +20,11 @@ from cluster.core.access.event_permissions import (
     needs_for_pattern,
     needs_for_topic,
 )
-from cluster.core.access.group_permissions import needs_for_working
+from cluster.core.access.group_permissions import needs_for_handled, needs_for_working
 from cluster.core.access.permissions import as_list, as_text
 from cluster.core.access.redaction import REDACTED, REDACTED_JSON, Row, blank, without
-from cluster.core.access.rules import AccessRules, Grants, Needs, Redacting
-from cluster.core.machine.access.grants import ADMIN, ALL_TOPICS, Need, first_missing
+from cluster.core.access.rules import AccessRules, Needs, Redacting, may_read_origin
+from cluster.core.machine.access.grants import ADMIN, ALL_TOPICS, Need
 from cluster.core.machine.nesting import contents
 from cluster.features.workflows import origins, table
 from tremula.errors import Forbidden
@@ -65,26 +65,19 @@ def _call(args: Args, connection: apsw.Connection) -> Needs:
             yield Need(ADMIN)
 
 
-def _may_read_origin(connection: apsw.Connection, grants: Grants, queue: str, job_id: int) -> bool:
-    """Check the grants for the event that started a run, or the first ancestor of a child."""
+def _run(args: Args, connection: apsw.Connection) -> Needs:
+    return needs_for_handled(args.group, [args.run], connection)
+
+
+def _needs_for_origin(connection: apsw.Connection, job_id: int, is_worker: bool) -> Needs:
+    """Require read access to the event that started a run, or the first ancestor of a child."""
     origin = origins.origin_of(connection, job_id)
-    if origin.revision is None:
-        return True
-    if first_missing(grants, needs_for_topic(origin.topic, origin.key)) is None:
-        return True
     # A parent chooses what it sends to the workers of a child. And the workers of a run cannot be
     # expected to have the grant for an event that is uncertain.
     is_open_to_workers = origin.parent is not None or origin.topic is None or origin.is_presumed
-    return is_open_to_workers and first_missing(grants, [Need("jobs.work", queue)]) is None
-
-
-def _needs_for_editing(connection: apsw.Connection, job_id: int) -> Needs:
-    """Require read access to a run's origin for replacing its input.
-
-    The run keeps its journal, and a new input could make it send that data elsewhere.
-    """
-    origin = origins.origin_of(connection, job_id)
-    return () if origin.revision is None else needs_for_topic(origin.topic, origin.key)
+    if origin.revision is None or (is_worker and is_open_to_workers):
+        return ()
+    return needs_for_topic(origin.topic, origin.key)
 
 
 def _entry(entry: Row, request: Redacting) -> Row:
@@ -115,7 +108,7 @@ def _without_data(run: Row) -> Row:
 
 def _timeline(run: Row, request: Redacting) -> Row | Forbidden:
     """Redact a run: all data if its origin is unreadable, and otherwise unreadable events."""
-    if _may_read_origin(request.connection, request.grants, run["queue"], run["id"]):
+    if may_read_origin(request.connection, request.grants, run["queue"], run["id"]):
         run = {**run, "entries": [_entry(entry, request) for entry in run["entries"]]}
     elif run["state"] == "running" and request.allows([Need("jobs.work", run["queue"])]):
         # A worker may have lost a grant since it fetched the run. If it got the journal without its
@@ -140,14 +133,13 @@ def _children(children: list[Row], request: Redacting) -> list[Row]:
     found = table.find_job(request.connection, request.args.queue, request.args.run)
     if not isinstance(found, Rejection):
         queue, job = found
-        if _may_read_origin(request.connection, request.grants, queue, job.id):
+        if may_read_origin(request.connection, request.grants, queue, job.id):
             return children
     return [{**child, "result": None, "error": REDACTED} for child in children]
 
 
 RULES: Final = AccessRules(
-    needs={"sources": _wait, "children": _spawn, "run.call()": _call},
+    needs={"sources": _wait, "children": _spawn, "run.call()": _call, "run": _run},
     redactions={"timeline": _timeline, "children": _children},
-    job_checks={"workflows": _may_read_origin},
-    job_edits={"workflows": _needs_for_editing},
+    job_origins={"workflows": _needs_for_origin},
 )

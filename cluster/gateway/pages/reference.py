@@ -112,7 +112,7 @@ def _route(route: Route) -> str:
     table = _table(name, ("argument", "in", "type"), arguments) if arguments else ""
     own = [status for status in openapi.errors_of(route) if str(status) in route.errors.split()]
     needs = f"<code>{escape(grant_of(route))}</code>"
-    if route.request.also:
+    if route.request.also or route.request.handles:
         needs += ", and grants for the state it refers to"
     if route.request.for_owner:
         needs += f"; or <code>{grant_text.owner_grant_of(route.request)}</code>"

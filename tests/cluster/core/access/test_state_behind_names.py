@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from cluster.core.access import group_permissions
 from cluster.core.access.group_permissions import HTTP_SESSION_MS
 from cluster.core.access.redaction import REDACTED
 from cluster.core.machine.access.state import BUILT_IN_ROLES
@@ -34,7 +35,7 @@ async def test_narrow_grants_cover_the_state_behind_a_name(tmp_path: Path) -> No
         for step in (
             _check_redactions, _check_job_search, _check_refusals, _check_groups, _check_packed,
             _check_members, _check_webhooks, _check_headers, _check_documented_grants,
-            _check_orphans,
+            _check_orphans, _check_lookups,
         ):  # fmt: skip
             await step(tenants)
 
@@ -111,6 +112,12 @@ async def _check_refusals(tenants: Tenants) -> None:
         (["group.settle", "shop-was", "shop-was-m", [], [[*old, own]]], "keys.read:"),
         (["group.settle", "job.shop-fake", "m", [], [[1, own]]], "topics.read:vault.>"),
         (["group.checkpoint", "job.shop-fake", "m", [], [[0, 1, own]]], "topics.read:vault.>"),
+        (["group.consume", "job.shop-fake", "m", 9], "topics.read:vault.>"),
+        (["group.settle", "job.shop-events", "m", [], [[event_job, own]]], "topics.read:>"),
+        (["workflow.begin", "job.shop-events", event_job, 1], "topics.read:>"),
+        # A node that lags cannot tell what a later revision is.
+        (["group.settle", "shop-own", "m", [], [[1 << 40, own]]], "topics.read:>"),
+        (["group.settle", "job.shop-new", "m", [], [[1 << 40, own]]], "topics.read:>"),
         (["subscribe", "hooks.group.>", "earliest", 9, "vault/"], "keys.read:vault/"),
         (["schedule.run", "shop-reset"], "keys.write:vault/a"),
         (["schedule.resume", "shop-reset"], "keys.write:vault/a"),
@@ -256,3 +263,16 @@ async def _check_orphans(tenants: Tenants) -> None:
     found = [each["detail"] for each in await tenants.admin.do("doctor.node")]
     assert f"{principal} was revoked, but the schedules that it defined remain: shop-left" in found
     assert f"{principal} was revoked, but the webhooks that it defined remain: ep_shop" in found
+
+
+async def _check_lookups(tenants: Tenants) -> None:
+    """Check that a caller without the grant for a group cannot make the node read the log."""
+    stranger = await tenants.caller("keys.read:shop/", "keys.write:shop/")
+    own = [["put", ["shop/a", b""]]]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(group_permissions, "EventLookup")
+        for request in (
+            ["group.settle", "shop-own", "m", [], [[1, own]]],
+            ["group.checkpoint", "shop-own", "m", [], [[0, 1, own]]],
+        ):
+            assert await stranger.missing_grant(*request) == "groups.use:shop-own"

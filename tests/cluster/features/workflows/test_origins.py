@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from cluster.core.access.group_permissions import needs_for_editing
+from cluster.core.access.permissions import needs_of_handled
 from cluster.core.access.redaction import redact
 from cluster.core.access.rules import may_read_origin
 from cluster.core.machine.access.grants import first_missing, parse
@@ -284,6 +285,28 @@ def test_a_worker_without_the_grant_gets_neither_the_run_nor_blanks_to_replay() 
     timeline = {"queue": "q", "id": run.id, "state": "running"}
     shown = redact(REQUESTS["workflow.show"], ["q", run.id], timeline, grants, connection)
     assert isinstance(shown, Forbidden)
+
+
+def test_a_worker_reports_only_on_runs_that_it_may_fetch() -> None:
+    """Its lease includes the runs that the fetch has hidden. A child is open to its workers."""
+    driver, _, run = start_by_write()
+    child = run.spawn("kids")
+    trim_log(driver)
+    of_workers = [row for row in REQUESTS.values() if row.handles == "run"]
+    assert [row.name for row in of_workers] == [
+        name for name, row in REQUESTS.items() if name.startswith("workflow.") and row.is_urgent
+    ]
+
+    def missing(job: Attempt, *grants: str) -> set[str]:
+        requests: list[Any] = [(row, [job.group, job.id, job.token]) for row in of_workers]
+        requests.append((REQUESTS["group.settle"], [job.group, "m", [], [[job.id, ["effect"]]]]))
+        return {
+            str(first_missing(map(parse, grants), needs_of_handled(row, args, driver.connection)))
+            for row, args in requests
+        }
+
+    assert missing(run) == {"keys.read:"}
+    assert missing(run, "keys.read:k") == missing(child) == {"None"}
 
 
 def test_editing_a_run_needs_the_grant_for_its_event() -> None:
