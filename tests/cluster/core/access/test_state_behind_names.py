@@ -267,7 +267,7 @@ async def _check_orphans(tenants: Tenants) -> None:
 
 async def _check_lookups(tenants: Tenants) -> None:
     """Check that a caller without the grant for a group cannot make the node read the log."""
-    stranger = await tenants.caller("keys.read:shop/", "keys.write:shop/")
+    caller = await tenants.caller("keys.read:shop/", "keys.write:shop/")
     own = [["put", ["shop/a", b""]]]
     with pytest.MonkeyPatch.context() as patch:
         patch.delattr(group_permissions, "EventLookup")
@@ -275,4 +275,4 @@ async def _check_lookups(tenants: Tenants) -> None:
             ["group.settle", "shop-own", "m", [], [[1, own]]],
             ["group.checkpoint", "shop-own", "m", [], [[0, 1, own]]],
         ):
-            assert await stranger.missing_grant(*request) == "groups.use:shop-own"
+            assert await caller.missing_grant(*request) == "groups.use:shop-own"
