@@ -1,6 +1,6 @@
 # Tests of configs/monitoring/alerts.yml for `promtool test rules`: each problem fires its own alert
 # and no other. test_monitoring.py runs them.
-rule_files: ["../../../configs/monitoring/alerts.yml"]
+rule_files: ["../../../../../configs/monitoring/alerts.yml"]
 evaluation_interval: 15s
 tests:
   - name: a healthy cluster is silent, also after one of its nodes was started again

@@ -128,6 +128,8 @@ def test_each_alert_fires_only_for_its_condition() -> None:
     test_file = Path(__file__).with_name("alert_rules.yml")
     text = test_file.read_text()
     assert [rule["alert"] for rule in RULES if f'"{rule["alert"]}"' not in text] == []
+    (rule_file,) = yaml.safe_load(text)["rule_files"]
+    assert (test_file.parent / rule_file).is_file()
     tool = shutil.which("promtool")
     if tool is None:
         pytest.skip("promtool is not installed; Debian has it in the package prometheus")
