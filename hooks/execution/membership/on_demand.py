@@ -27,6 +27,7 @@ from hooks.execution.membership.agenda import pop_first
 from hooks.execution.membership.lane import Lane
 from hooks.execution.membership.lanes import Lanes, has_member_outside
 from hooks.execution.membership.roster import ActiveConfig, NodeInfo, Placement, placement_of
+from hooks.execution.scheduling.breaker import Breaker, BreakerState
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.replicated import registrations
@@ -79,6 +80,8 @@ class OnDemandLanes:
         self._wanted: dict[str, None] = {}  # groups to join, as long as they have no members
         self._shared: dict[str, None] = {}  # groups to join even if they have members
         self._opened: dict[str, _Opened] = {}  # by handler
+        # By group id: the open breakers of lanes that had to leave, for the next lane of the group.
+        self._breakers: dict[int, Breaker] = {}
         self._joining: list[Lane] = []
         self._absent: set[str] = set()  # nodes that have not joined their groups
         # For each awake group without a lane here: its count of completed events when it was first
@@ -116,6 +119,11 @@ class OnDemandLanes:
             return None
         if self._sweep_ms is not None and now_ms >= self._sweep_ms:
             self._sweep_ms = self._next_sweep_ms(now_ms) if self._sweep() else None
+            self._breakers = {
+                group_id: each
+                for group_id, each in self._breakers.items()
+                if each.until_ms > now_ms
+            }
         self._examine(now_ms)
         self._is_burst |= len(self._wanted) > JOINS_MAX
         self._joining = [lane for lane in self._joining if not lane.is_settled]
@@ -166,7 +174,9 @@ class OnDemandLanes:
     def close(self, lane: Lane) -> None:
         """Remove a lane that has left its group, which may have new events by now."""
         self._lanes.close(lane)
-        del self._opened[lane.name]
+        opened, shaping = self._opened.pop(lane.name), lane.work.scheduler.shaping
+        if shaping and shaping.breaker and shaping.breaker.state is BreakerState.OPEN:
+            self._breakers[opened.group_id] = shaping.breaker
         self._history.note_idle(lane.name)
         self._changed[lane.placement.group] = None
 
@@ -250,6 +260,8 @@ class OnDemandLanes:
             self._opened[name] = _Opened(status.id, webhook)
             self._joining.append(lane := self._lanes.open(placement, is_on_demand=True))
             lane.is_stale = False  # it has no assignments until it has joined
+            if (shaping := lane.work.scheduler.shaping) is not None:
+                shaping.breaker = self._breakers.pop(status.id, shaping.breaker)
             if self._is_burst:
                 lane.progress.delay_ms *= BURST_CHECKPOINT_FACTOR
 

@@ -7,17 +7,20 @@ from pathlib import Path
 import pytest
 
 from benchmarks.endpoints.site import children_of
+from cluster.core.server import proposer
 from hooks.execution.membership.on_demand import (
     HOST_STARTED_FROM_SHARING,
     HOST_STARTED_FROM_WEBHOOKS,
 )
 from tests.cluster.features.webhooks.deliveries import OPENED, arrived
+from tests.harness.cli_node import running_node
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.servers.endpoints import for_each
-from tests.harness.servers.receiver import running_receiver
+from tests.harness.servers.receiver import responding, running_receiver
 from tests.harness.waiting import until
 from tests.upgrades.releases import restart
+from tremula.client import open_client
 
 SETTINGS = OPENED + "[limits.hooks]\nwebhook_idle_ms = 200\n"
 COUNT = 9
@@ -66,6 +69,43 @@ async def test_a_woken_webhook_does_not_wait_for_a_disconnected_node(tmp_path: P
             await until(lambda: has_noticed("a") and has_noticed("b"))
             await client.publish("shop.paid", b"1")
             await until(lambda: len(receiver.received) >= COUNT)
+
+
+@pytest.mark.slow
+async def test_a_receivers_pause_outlasts_the_nodes_membership(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node leaves the group when it is slow, or when its session expires, and may join again."""
+    monkeypatch.setattr(proposer, "GUARDED", ())  # so that a client may remove the node's member
+    with (
+        running_receiver(responding(429, Retry_After="3600")) as receiver,
+        running_node(tmp_path, SETTINGS) as endpoint,
+    ):
+        async with open_client(endpoint) as client:
+
+            async def members() -> list[str]:
+                group = await client.group("hook.ep_s").describe()
+                return [each["member"] for each in group["members"]]
+
+            async def has_failed() -> bool:
+                return bool(await client.request("webhook.deliveries", ["ep_s"]))
+
+            async def is_paused() -> bool:
+                return "breaker is open" in str(await client.hooks.explain(waiting))
+
+            await client.webhooks.create(receiver.url, "shop.>", name="s")
+            await client.publish("shop.paid", b"1", key="first")
+            await until(has_failed)
+            waiting = await client.publish("shop.paid", b"2", key="second")
+            await until(is_paused)
+            await client.request("group.leave", [*await members(), "hook.ep_s"])
+            await until(members)
+
+            async def has_decided() -> bool:
+                return len(receiver.received) > 1 or await is_paused()
+
+            await until(has_decided)
+            assert len(receiver.received) == 1
 
 
 @pytest.mark.full
