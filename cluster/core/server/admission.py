@@ -31,7 +31,7 @@ from cluster.core.machine.access.grants import ADMIN, Grant, Need, first_missing
 from cluster.core.machine.access.quota_operations import is_reserved
 from cluster.core.server.context import ReadContext
 from cluster.core.server.node import ServedNode
-from tremula.errors import Forbidden, Unauthorized
+from tremula.errors import Forbidden, Rejected, Unauthorized
 from tremula.net.tls import Subject
 from tremula.requests import REQUESTS
 
@@ -242,7 +242,7 @@ class Admission:
         return self._missing(rights, name, args, is_current=False) is None
 
     def check(self, rights: Rights, name: str, args: list[Any]) -> None:
-        """Raise Forbidden, and audit that, if a request needs a grant that the client lacks."""
+        """Refuse and audit a request that needs a grant that the client lacks."""
         if (need := self._missing(rights, name, args, is_current=True)) is not None:
             self._node.report_refusal(rights.principal, str(need))
             is_ticket = rights.ticket_pattern is not None
@@ -270,7 +270,12 @@ class Admission:
             if missing and (own := needs_as_owner(row, args, grants, connection)) is not None:
                 missing = first_missing(grants, own)
         if missing is None and row.handles and restricted(grants) is not None:
-            return first_missing(grants, needs_of_handled(row, args, connection))
+            missing = first_missing(grants, needs_of_handled(row, args, connection))
+            if missing and is_current and row.handles == "run":
+                # Its worker has lost the grant. `Forbidden` would end the run, which another
+                # worker can continue.
+                self._node.report_refusal(rights.principal, str(missing))
+                raise Rejected("fenced", "the worker may not read the event that started this run")
         return missing
 
     def clients_with_changed_rights(self, connections: Iterable[C]) -> list[C]:

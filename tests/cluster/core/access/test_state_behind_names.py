@@ -114,7 +114,6 @@ async def _check_refusals(tenants: Tenants) -> None:
         (["group.checkpoint", "job.shop-fake", "m", [], [[0, 1, own]]], "topics.read:vault.>"),
         (["group.consume", "job.shop-fake", "m", 9], "topics.read:vault.>"),
         (["group.settle", "job.shop-events", "m", [], [[event_job, own]]], "topics.read:>"),
-        (["workflow.begin", "job.shop-events", event_job, 1], "topics.read:>"),
         # A node that lags cannot tell what a later revision is.
         (["group.settle", "shop-own", "m", [], [[1 << 40, own]]], "topics.read:>"),
         (["group.settle", "job.shop-new", "m", [], [[1 << 40, own]]], "topics.read:>"),
@@ -140,6 +139,8 @@ async def _check_refusals(tenants: Tenants) -> None:
     ]
     for request, grant in cases:
         assert await shop.missing_grant(*request) == grant, request
+    _, error = await shop.send("workflow.begin", "job.shop-events", event_job, 1)
+    assert error[2].startswith("fenced: the worker may not read")  # so another one continues
     submitter = await tenants.caller("jobs.submit:shop-events")
     imitation = ["job.submit", "shop-events", "queued", b"", EVENT_TYPE]
     assert await submitter.missing_grant(*imitation) == "handlers"
