@@ -30,6 +30,7 @@ SINCE: Final = 12  # entry version
 TIMERS_SINCE: Final = 13
 CALLS_SINCE: Final = 15
 CLEAN_STOPS_SINCE: Final = 15
+ALL_RECEIPTS_SINCE: Final = 15
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS workflow_entry_details(

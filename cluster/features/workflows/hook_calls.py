@@ -54,7 +54,7 @@ def call(
     if entry.state == WAITING and not effects:
         journal.stop_waiting(apply, entry)
     elif entry.state != READY:
-        return [entry.number, entry.state]
+        return journal.keep(apply, run, entry, given)
     if not given.is_cleanup and journal.is_cancelled(run, given):
         return journal.save(apply, run, entry, CANCELLED, given)
     if not effects:

@@ -172,6 +172,18 @@ def save(
     return [entry.number, state]
 
 
+def keep(apply: ApplyContext, run: RunRow, entry: EntryRow, call: CallDetails) -> list[Any]:
+    """Return the response to a request that leaves its entry as it is.
+
+    The worker does not send the request's receipts again, so those of other entries are stored.
+    """
+    if apply.version >= details.ALL_RECEIPTS_SINCE:
+        for name, position in call.receipts:
+            if name != entry.name:
+                details.set_detail(apply, run, name, "position", position)
+    return [entry.number, entry.state]
+
+
 def add_failure(apply: ApplyContext, entry: EntryRow, error: str) -> int:
     """Add an error to an entry that the caller stores. Return how much the entry has grown."""
     size = len(entry.failures or b"")

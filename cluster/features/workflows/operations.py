@@ -114,7 +114,7 @@ def step(
     if isinstance(entry, Rejection):
         return entry
     if entry.state != READY:
-        return [entry.number, entry.state]
+        return journal.keep(apply, run, entry, call)
     entry.attempts += 1
     entry.started_ms = min(entry.started_ms, apply.wall_ms - took_ms)
     entry.result = result
@@ -164,7 +164,7 @@ def spawn(
     if isinstance(entry, Rejection):
         return entry
     if entry.state not in (READY, WAITING):
-        return [entry.number, entry.state]
+        return journal.keep(apply, run, entry, call)
     jobs = _submissions(apply, run.id, effects)
     if isinstance(jobs, Rejection):
         return jobs

@@ -76,7 +76,7 @@ def wait(
     if isinstance(entry, Rejection):
         return entry
     if entry.state != READY:
-        return [entry.number, entry.state]
+        return journal.keep(apply, run, entry, call)
     entry.sources = msgpack.packb(sources)
     if journal.is_cancelled(run, call) and not details.is_timer(apply, name):
         return _save(apply, run, entry, CANCELLED, call)

@@ -43,7 +43,7 @@ def interrupt(
     if isinstance(entry, Rejection):
         return entry
     if kind in ("step", "call") and entry.state == COMPLETED:  # its effects are applied
-        return [entry.number, entry.state]
+        return journal.keep(apply, run, entry, call)
     _release(apply, entry)
     if took_ms is not None:
         entry.attempts += 1

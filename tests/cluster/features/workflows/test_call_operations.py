@@ -81,6 +81,20 @@ def test_the_first_to_commit_decides(run: Worker, ending: str, is_hook_first: bo
     assert select(run.driver, "calls FROM call_totals") == 1
 
 
+@pytest.mark.parametrize(
+    ("request_", "arguments"), [("call", [[], "c"]), ("interrupt", ["c", "call", None, 0])]
+)
+def test_a_request_that_the_hook_overtakes_still_records_the_order_of_outcomes(
+    run: Worker, request_: str, arguments: list[Any]
+) -> None:
+    """Otherwise a replay would not let a `gather` fail before its other branches go on."""
+    run.do("step", [], "failed", False, 0, None, "error", None, DETAILS)
+    call(run)
+    finish(run)
+    assert run.do(request_, *arguments, [*DETAILS[:-1], [["failed", 1]]]) == [2, "completed"]
+    assert select(run.driver, "position FROM workflow_entry_details WHERE number = 1") == 1
+
+
 def test_a_cancellation_spares_a_compensation(run: Worker) -> None:
     """Its result wakes the run, and a restart deletes its link."""
     call(run, details=CLEANUP)
