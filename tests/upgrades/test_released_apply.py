@@ -17,6 +17,8 @@ import msgpack
 import pytest
 
 from cluster.core.machine import state
+from cluster.core.machine.machine import Machine
+from cluster.core.machine.operations import VERSION
 from cluster.core.storage.contents import hash_slice
 from tests.fuzz.examples import EXAMPLES, Id
 from tests.fuzz.values import damage, encode
@@ -25,6 +27,7 @@ from tests.harness.previous_release import COMMITS, previous_release
 from tests.upgrades.invalid_effects import EFFECTS
 from tremula.limits.keys import SESSION_BYTES_MAX
 from tremula.requests import REQUESTS
+from tremula.values.rejection import Rejection
 
 APPLY = """
 import sys, msgpack
@@ -37,12 +40,17 @@ released.commit()
 DAMAGED_CALLS = 40  # of each operation
 
 
-def assert_same_rows(driver: Driver, folder: Path) -> None:
-    """Apply the driver's entries with the release of their version, and compare every table."""
-    environment = previous_release(folder / "release", max(10, driver.version))
-    package = "cluster.core.machine" if driver.version >= 11 else "cluster.machine"
+def apply_with_release(driver: Driver, folder: Path, version: int) -> None:
+    """Apply the driver's entries to `folder`/state.db, with the release of an entry version."""
+    environment = previous_release(folder / "release", version)
+    package = "cluster.core.machine" if version >= 11 else "cluster.machine"
     command = [sys.executable, "-c", APPLY.format(package=package), str(folder / "state.db")]
     subprocess.run(command, input=msgpack.packb(driver.entries), env=environment, check=True)
+
+
+def assert_same_rows(driver: Driver, folder: Path) -> None:
+    """Apply the driver's entries with the release of their version, and compare every table."""
+    apply_with_release(driver, folder, max(10, driver.version))
     with closing(state.connect(folder / "state.db")) as released:
         tables = released.execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall()
         for (table,) in tables:
@@ -90,6 +98,26 @@ def test_a_full_session_is_trimmed_at_the_same_entry(version: int, tmp_path: Pat
     client = send(driver, [call for rejected in EFFECTS for call in (read, rejected)])
     assert driver.do("txn", *read[1], client=client, seq=1).code == "request_too_old"
     assert_same_rows(driver, tmp_path)
+
+
+@pytest.mark.slow
+def test_the_messages_of_0_2_do_not_count_as_damage(tmp_path: Path) -> None:
+    """The hashes agree before and after the format changes, and a retry gets its first response."""
+    driver = Driver(version=9)
+    client = send(driver, [("put", ["k", b""]), ("put", []), ("access.ticket", [])])
+    driver.entry(*(encode([client, seq, "put", [], None, None]) for seq in (7, 5)))
+    apply_with_release(driver, tmp_path, 9)
+    with closing(state.open_state(tmp_path / "state.db")) as connection:
+        assert hash_slice(connection, []) == hash_slice(driver.connection, [])
+        driver.version = VERSION
+        rejections = [driver.do("put", client=client, seq=seq) for seq in (2, 5)]
+        upgraded = Machine(connection)
+        *_, second, fifth = (upgraded.apply(*entry).results for entry in driver.entries)
+        upgraded.commit()
+        driver.machine.commit()
+        assert hash_slice(connection, []) == hash_slice(driver.connection, [])
+    assert rejections == 2 * [Rejection("malformed", "put: expected 2 to 4 arguments")]
+    assert second == fifth == [Rejection("malformed", "put: from 2 to 4 arguments are needed")]
 
 
 @pytest.mark.slow

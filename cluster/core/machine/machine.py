@@ -48,14 +48,14 @@ from cluster.core.machine.publishing import publish_each
 from cluster.core.machine.registry import OPERATIONS, by_version, each_problem
 from cluster.core.machine.replaced import replaced_bytes
 from cluster.core.machine.results import Applied, Each, OnResults, without_messages
-from cluster.core.machine.session_messages import SEPARATE_SINCE
+from cluster.core.machine.session_messages import MOVED_SINCE, SEPARATE_SINCE
 from cluster.core.machine.sessions import NEW, OPERATORS_SHARE_SINCE, Sessions
 from hooks.replicated import registrations, reports, waking
 from pubsub import history, log
 from pubsub.apply import Run
 from pubsub.loops import LoopGuard
 from pubsub.publishing import topic_tails
-from pubsub.released_wording import rejection_for_entry
+from pubsub.released_wording import REWORDED_SINCE, rejection_for_entry
 from tremula.events import ancestry
 from tremula.events.event import (
     CLUSTER_LEADER_ELECTED,
@@ -361,6 +361,8 @@ class Machine:
         if version > self.entry_version:
             for hook in plugins().on_upgrade:
                 hook(apply, self.entry_version)
+            if self.entry_version < REWORDED_SINCE and version >= MOVED_SINCE:
+                self._sessions.separate_messages()  # they depend on the release that stored them
             self.entry_version = version
             state.store_entry_version(self.connection, version)
         if kind == REGULAR:

@@ -27,6 +27,8 @@ CREATE TABLE IF NOT EXISTS session_messages(
 """
 SEPARATE_SINCE: Final = 11
 """The entry version from which messages are stored here, and not among the results."""
+MOVED_SINCE: Final = 15
+"""The entry version from which an upgrade moves the messages of release 0.2 here."""
 
 _MESSAGE_CHARACTERS_MAX: Final = 1_000  # bounds this table, as its bytes count towards no limit
 _DATA_CODES: Final = (VETOED, QuotaExceeded.kind)
@@ -36,6 +38,11 @@ _DATA_CODES: Final = (VETOED, QuotaExceeded.kind)
 def has_message(result: Any) -> bool:
     """Check whether a result is a rejection with a text that a release may reword."""
     return result.__class__ is Rejection and result.code not in _DATA_CODES
+
+
+def without_message(result: Any) -> Any:
+    """Return a result as `store` leaves it."""
+    return Rejection(result.code, "") if has_message(result) else result
 
 
 def store(
@@ -50,7 +57,7 @@ def store(
         if has_message(result):
             row = (client_id, log_index, seqs[position], result.detail[:_MESSAGE_CHARACTERS_MAX])
             connection.execute("INSERT INTO session_messages VALUES(?, ?, ?, ?)", row)
-            results[position] = Rejection(result.code, "")
+            results[position] = without_message(result)
 
 
 def restore(

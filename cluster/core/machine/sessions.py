@@ -336,6 +336,17 @@ class Sessions:
             window.size_bytes += len(new) - len(old)
         return True
 
+    def separate_messages(self) -> None:
+        """Move the messages of stored rejections to `session_messages`, as for new results."""
+        query = "SELECT log_index, first_seq, results FROM session_results WHERE client_id = ?"
+        for (client_id,) in self._execute("SELECT client_id FROM sessions").fetchall():
+            for log_index, first, packed in self._execute(query, (client_id,)).fetchall():
+                results, seqs = _unpack_row(packed)
+                if any(map(session_messages.has_message, results)):
+                    seqs = seqs or range(first, first + len(results))
+                    session_messages.store(self._connection, client_id, log_index, seqs, results)
+                    self.rewrite(client_id, log_index, session_messages.without_message)
+
     def _storable(self, result: Any) -> Any:
         """Return a result in a form whose stored size is the same in every release.
 

@@ -22,6 +22,7 @@ import apsw
 
 from cluster.core.machine import state
 from cluster.core.machine.corruption import CorruptState, translate_errors
+from pubsub.released_wording import REWORDED_SINCE
 
 LOCAL_TABLES: Final = frozenset(
     (
@@ -152,9 +153,12 @@ def trees(connection: apsw.Connection, first: str = "") -> Iterator[Tree]:
         " WHERE type IN ('table', 'index') AND name >= ? ORDER BY name",
         (first,),
     ).fetchall()
+    omitted = LOCAL_TABLES
+    if state.entry_version(connection) < REWORDED_SINCE:
+        omitted |= {"session_results"}  # they contain messages, and 0.2 has other ones
     for kind, name, table, sql in schema:
         # An old file may have tables and indexes that this release no longer creates.
-        if table in LOCAL_TABLES or (name if sql else table) not in _created_names():
+        if table in omitted or (name if sql else table) not in _created_names():
             continue
         info: list[Any] = connection.execute(f"PRAGMA table_info({table})").fetchall()
         index, identity = _identity(connection, table, info)

@@ -10,6 +10,7 @@ import pytest
 
 from cluster.core.machine import state
 from cluster.core.machine.dense_copy import copy_rows
+from cluster.core.machine.operations import VERSION
 from cluster.core.storage import contents
 from cluster.core.storage.contents import hash_slice
 from cluster.core.storage.divergence import compare_digests
@@ -22,6 +23,7 @@ GOLDEN = ROOT / "tests" / "golden"
 def test_every_table_and_index_is_read_in_its_own_order() -> None:
     """No query of any tree scans or sorts more than it returns, so a slice stays cheap."""
     connection = state.open_state(state.MEMORY)
+    state.store_entry_version(connection, VERSION)
     trees = list(contents.trees(connection))
     tables = connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'").get
     assert set(tables) - {tree.name for tree in trees} == contents.LOCAL_TABLES
