@@ -64,7 +64,7 @@ def a_handler_ignores_its_concurrency(patch: pytest.MonkeyPatch) -> None:
 
 def a_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
     """The end of a job does not release the next job with its key."""
-    patch.setattr(Queue, "release_keys", lambda self, order_key, limit_key: None)
+    patch.setattr(Queue, "release_keys", lambda self, order_key, limit_key: False)
 
 
 def a_snapshot_forgets_leases(patch: pytest.MonkeyPatch) -> None:

@@ -57,7 +57,10 @@ async def test_programs_agree_with_the_model(tmp_path: Path, runtime: str, count
 async def test_programs_find_the_faults_of_release_0_4(tmp_path: Path) -> None:
     """None of them needs a crash. With -s, this prints their seeds."""
     environment = previous_release(tmp_path / "release", 11)
-    environment["PYTHONPATH"] += f":{ROOT}"
+    # The programs and the model are today's, so they must hide the simulator of 0.4.
+    (model := tmp_path / "model").mkdir()
+    (model / "simulation").symlink_to(ROOT / "simulation")
+    environment["PYTHONPATH"] = f"{model}:{environment['PYTHONPATH']}:{ROOT}"
     arguments = ("asyncio", "0", "250", "--crashes=0", "--timeout=15")
     problems = await problems_by_seed(tmp_path, environment, *arguments)
     seeds = {
