@@ -261,7 +261,7 @@ class OnDemandLanes:
             self._joining.append(lane := self._lanes.open(placement, is_on_demand=True))
             lane.is_stale = False  # it has no assignments until it has joined
             if (shaping := lane.work.scheduler.shaping) is not None:
-                shaping.breaker = self._breakers.pop(status.id, shaping.breaker)
+                shaping.inherit_breaker(self._breakers.pop(status.id, None))
             if self._is_burst:
                 lane.progress.delay_ms *= BURST_CHECKPOINT_FACTOR
 

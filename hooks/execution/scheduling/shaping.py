@@ -14,6 +14,7 @@ This module does no I/O. The `Scheduler` acts on these decisions.
 from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.configuration.webhook_settings import WebhookSettings
 from hooks.execution.events.partition import Item
 from hooks.execution.events.states import HandlerHold, KeyState
 from hooks.execution.scheduling.breaker import Breaker, BreakerState
@@ -32,7 +33,8 @@ class Shaping:
         self.coalesces = bool(definition.debounce_ms or definition.throttle_ms)
         self.batch_max = definition.batch_max
         is_webhook = definition.type is HandlerType.WEBHOOK  # its receiver may request a pause
-        self.breaker = Breaker() if definition.breaker_failures or is_webhook else None
+        url = definition.settings.url if isinstance(definition.settings, WebhookSettings) else None
+        self.breaker = Breaker(url) if definition.breaker_failures or is_webhook else None
         self.rate: SharedRate | None = None
         if definition.rate_limit is not None:
             self.rate = SharedRate(definition.rate_limit, partitions)
@@ -45,8 +47,7 @@ class Shaping:
 
     def inherit(self, older: "Shaping") -> None:
         """Take over the state from the handler's previous policy. A changed rate starts fresh."""
-        if self.breaker is not None and older.breaker is not None:
-            self.breaker = older.breaker
+        self.inherit_breaker(older.breaker)
         if self.rate is not None and older.rate is not None:
             self.rate = older.rate if older.rate.rate == self.rate.rate else self.rate
         if self.key_rate is not None and older.key_rate is not None:
@@ -54,6 +55,12 @@ class Shaping:
             self.key_rate = older.key_rate if same else self.key_rate
         if self.throttle is not None and older.throttle is not None:
             self.throttle = older.throttle
+
+    def inherit_breaker(self, older: Breaker | None) -> None:
+        """Continue with the breaker of the handler's previous policy or lane."""
+        if self.breaker is not None and older is not None:
+            older.set_url(self.breaker.url)
+            self.breaker = older
 
     def set_owned(self, partitions: int) -> None:
         """Set the number of partitions that this node owns."""

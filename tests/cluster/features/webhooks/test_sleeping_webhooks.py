@@ -75,10 +75,14 @@ async def test_a_woken_webhook_does_not_wait_for_a_disconnected_node(tmp_path: P
 async def test_a_receivers_pause_outlasts_the_nodes_membership(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node leaves the group when it is slow, or when its session expires, and may join again."""
+    """A node leaves the group when it is slow, or when its session expires, and may join again.
+
+    Only another receiver ends the pause.
+    """
     monkeypatch.setattr(proposer, "GUARDED", ())  # so that a client may remove the node's member
     with (
         running_receiver(responding(429, Retry_After="3600")) as receiver,
+        running_receiver() as successor,
         running_node(tmp_path, SETTINGS) as endpoint,
     ):
         async with open_client(endpoint) as client:
@@ -106,6 +110,8 @@ async def test_a_receivers_pause_outlasts_the_nodes_membership(
 
             await until(has_decided)
             assert len(receiver.received) == 1
+            await client.webhooks.update("ep_s", url=successor.url)
+            await until(lambda: successor.received)
 
 
 @pytest.mark.full
