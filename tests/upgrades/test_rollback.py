@@ -142,6 +142,21 @@ async def test_a_new_cluster_with_a_hold_can_include_the_last_release(tmp_path: 
 
 
 @pytest.mark.slow
+async def test_a_state_that_is_rebuilt_from_the_log_has_the_clusters_format(tmp_path: Path) -> None:
+    """An initial member must not assume the newest format again, and so skip the migrations."""
+    async with RealCluster(tmp_path, environment=HOLD) as cluster:
+        await cluster.until_converged()
+        await cluster.stop("c")
+        for file in cluster.nodes["c"].data_dir.glob("state.db*"):
+            file.unlink()
+        cluster.nodes["c"].environment = {}
+        await cluster.start("c")
+        async with cluster.client("c") as client:
+            await client.put("k", b"1")
+            assert (await client.status())["entry_version"] == ENTRY_VERSION
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [pytest.param(10, marks=pytest.mark.full), ENTRY_VERSION])
 async def test_a_new_cluster_of_two_releases_agrees_without_a_hold(
     tmp_path: Path, version: int

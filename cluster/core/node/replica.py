@@ -109,13 +109,15 @@ class Replica:
     ) -> tuple[Storage, Engine]:
         """Open the state, and create the engine."""
         first, has_space_for = raft_log.first.index, self._disk_space.has_space_for
+        # A state that is rebuilt from the log must pass through the versions of its entries.
+        is_new = raft_log.last.index <= 1  # an empty log has one placeholder
         self.storage = Storage(
             self.directory,
             self._applied,
             first,
             self._blocking,
             has_space_for,
-            self._founding_version,
+            self._founding_version if is_new else VERSION_MIN,
         )
         self._disk_space.has_alarm = bool(self.storage.machine.alarms)
         machine = self.storage.machine
