@@ -26,6 +26,7 @@ class Breaker:
 
     def __init__(self, url: str | None = None) -> None:
         self.url = url  # of a webhook's receiver
+        self.url_epoch = 0  # attempts of earlier epochs went to another URL
         self.state = BreakerState.CLOSED
         self.until_ms = 0  # when OPEN becomes HALF_OPEN
         self.epoch = 0  # incremented on every state change
@@ -71,6 +72,7 @@ class Breaker:
         if url != self.url:
             self.url, self.failures = url, 0
             self._transition(BreakerState.CLOSED)
+            self.url_epoch = self.epoch
 
     def _transition(self, state: BreakerState) -> None:
         self.state = state

@@ -33,8 +33,9 @@ class Shaping:
         self.coalesces = bool(definition.debounce_ms or definition.throttle_ms)
         self.batch_max = definition.batch_max
         is_webhook = definition.type is HandlerType.WEBHOOK  # its receiver may request a pause
-        url = definition.settings.url if isinstance(definition.settings, WebhookSettings) else None
-        self.breaker = Breaker(url) if definition.breaker_failures or is_webhook else None
+        settings = definition.settings
+        self.url = settings.url if isinstance(settings, WebhookSettings) else None
+        self.breaker = Breaker(self.url) if definition.breaker_failures or is_webhook else None
         self.rate: SharedRate | None = None
         if definition.rate_limit is not None:
             self.rate = SharedRate(definition.rate_limit, partitions)
@@ -59,7 +60,7 @@ class Shaping:
     def inherit_breaker(self, older: Breaker | None) -> None:
         """Continue with the breaker of the handler's previous policy or lane."""
         if self.breaker is not None and older is not None:
-            older.set_url(self.breaker.url)
+            older.set_url(self.url)
             self.breaker = older
 
     def set_owned(self, partitions: int) -> None:
@@ -76,6 +77,10 @@ class Shaping:
     def is_probe(self, item: Item) -> bool:
         """Return whether the attempt for `item` probes a tripped breaker. Call it before `end`."""
         return self.breaker is not None and self.is_tripped and item.epoch == self.breaker.epoch
+
+    def has_old_url(self, item: Item) -> bool:
+        """Return whether the attempt for `item` went to a URL that the webhook no longer has."""
+        return self.breaker is not None and item.started and item.epoch < self.breaker.url_epoch
 
     def handler_hold(self, now_ms: int) -> tuple[HandlerHold, int | None] | None:
         """Return why the whole handler is held and until when (if known), or None if it is not."""
