@@ -60,6 +60,7 @@ class _Opened:
 
     group_id: int
     webhook: StoredWebhook
+    url: str  # when the lane was opened
     activity: tuple[int, int] | None = None  # (newest revision, completed events) at the last check
     check_ms: int = 0
 
@@ -80,8 +81,8 @@ class OnDemandLanes:
         self._wanted: dict[str, None] = {}  # groups to join, as long as they have no members
         self._shared: dict[str, None] = {}  # groups to join even if they have members
         self._opened: dict[str, _Opened] = {}  # by handler
-        # By group id: the open breakers of lanes that had to leave, for the next lane of the group.
-        self._breakers: dict[int, Breaker] = {}
+        # By group id and URL: the open breakers of lanes that had to leave, for the next lane.
+        self._breakers: dict[tuple[int, str], Breaker] = {}
         self._joining: list[Lane] = []
         self._absent: set[str] = set()  # nodes that have not joined their groups
         # For each awake group without a lane here: its count of completed events when it was first
@@ -120,9 +121,7 @@ class OnDemandLanes:
         if self._sweep_ms is not None and now_ms >= self._sweep_ms:
             self._sweep_ms = self._next_sweep_ms(now_ms) if self._sweep() else None
             self._breakers = {
-                group_id: each
-                for group_id, each in self._breakers.items()
-                if each.until_ms > now_ms
+                key: each for key, each in self._breakers.items() if each.until_ms > now_ms
             }
         self._examine(now_ms)
         self._is_burst |= len(self._wanted) > JOINS_MAX
@@ -176,7 +175,7 @@ class OnDemandLanes:
         self._lanes.close(lane)
         opened, shaping = self._opened.pop(lane.name), lane.work.scheduler.shaping
         if shaping and shaping.breaker and shaping.breaker.state is BreakerState.OPEN:
-            self._breakers[opened.group_id] = shaping.breaker
+            self._breakers[opened.group_id, opened.url] = shaping.breaker
         self._history.note_idle(lane.name)
         self._changed[lane.placement.group] = None
 
@@ -257,11 +256,12 @@ class OnDemandLanes:
             return
         webhook = webhook_state.find(connection, name)
         if status and webhook and (placement := self._placement(webhook)):
-            self._opened[name] = _Opened(status.id, webhook)
+            url = webhook.definition["url"]
+            self._opened[name] = _Opened(status.id, webhook, url)
             self._joining.append(lane := self._lanes.open(placement, is_on_demand=True))
             lane.is_stale = False  # it has no assignments until it has joined
             if (shaping := lane.work.scheduler.shaping) is not None:
-                shaping.inherit_breaker(self._breakers.pop(status.id, None))
+                shaping.breaker = self._breakers.pop((status.id, url), shaping.breaker)
             if self._is_burst:
                 lane.progress.delay_ms *= BURST_CHECKPOINT_FACTOR
 

@@ -24,9 +24,7 @@ class BreakerState(Enum):
 class Breaker:
     """Decides whether a handler may start an attempt on this node."""
 
-    def __init__(self, url: str | None = None) -> None:
-        self.url = url  # of a webhook's receiver
-        self.url_epoch = 0  # attempts of earlier epochs went to another URL
+    def __init__(self) -> None:
         self.state = BreakerState.CLOSED
         self.until_ms = 0  # when OPEN becomes HALF_OPEN
         self.epoch = 0  # incremented on every state change
@@ -66,13 +64,6 @@ class Breaker:
         """Ignore a stopped attempt of `epoch`. If it was the probe, allow another probe."""
         if epoch == self.epoch:
             self._probing = False
-
-    def set_url(self, url: str | None) -> None:
-        """Close if the webhook has another receiver now, which has not failed yet."""
-        if url != self.url:
-            self.url, self.failures = url, 0
-            self._transition(BreakerState.CLOSED)
-            self.url_epoch = self.epoch
 
     def _transition(self, state: BreakerState) -> None:
         self.state = state

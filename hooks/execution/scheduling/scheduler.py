@@ -60,13 +60,10 @@ class Scheduler:
         """Switch to a new policy. `owned` is the number of partitions that this member owns."""
         self.definition = definition
         self.turns.concurrency = definition.concurrency
-        older = self.shaping
-        self.shaping = shaping(definition, self._limits, self._partitions, older)
+        self.shaping = shaping(definition, self._limits, self._partitions, self.shaping)
         self.set_owned(owned)
         for reason in POLICY_WAITS:
             self.release(reason)
-        if older and self.shaping and older.url != self.shaping.url:
-            self.release(KeyState.RETRY)  # the previous receiver has caused these waits
 
     def set_owned(self, partitions: int) -> None:
         """Set the number of partitions that this member owns."""

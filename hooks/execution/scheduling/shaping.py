@@ -14,7 +14,6 @@ This module does no I/O. The `Scheduler` acts on these decisions.
 from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.configuration.webhook_settings import WebhookSettings
 from hooks.execution.events.partition import Item
 from hooks.execution.events.states import HandlerHold, KeyState
 from hooks.execution.scheduling.breaker import Breaker, BreakerState
@@ -33,9 +32,7 @@ class Shaping:
         self.coalesces = bool(definition.debounce_ms or definition.throttle_ms)
         self.batch_max = definition.batch_max
         is_webhook = definition.type is HandlerType.WEBHOOK  # its receiver may request a pause
-        settings = definition.settings
-        self.url = settings.url if isinstance(settings, WebhookSettings) else None
-        self.breaker = Breaker(self.url) if definition.breaker_failures or is_webhook else None
+        self.breaker = Breaker() if definition.breaker_failures or is_webhook else None
         self.rate: SharedRate | None = None
         if definition.rate_limit is not None:
             self.rate = SharedRate(definition.rate_limit, partitions)
@@ -48,7 +45,8 @@ class Shaping:
 
     def inherit(self, older: "Shaping") -> None:
         """Take over the state from the handler's previous policy. A changed rate starts fresh."""
-        self.inherit_breaker(older.breaker)
+        if self.breaker is not None and older.breaker is not None:
+            self.breaker = older.breaker
         if self.rate is not None and older.rate is not None:
             self.rate = older.rate if older.rate.rate == self.rate.rate else self.rate
         if self.key_rate is not None and older.key_rate is not None:
@@ -56,12 +54,6 @@ class Shaping:
             self.key_rate = older.key_rate if same else self.key_rate
         if self.throttle is not None and older.throttle is not None:
             self.throttle = older.throttle
-
-    def inherit_breaker(self, older: Breaker | None) -> None:
-        """Continue with the breaker of the handler's previous policy or lane."""
-        if self.breaker is not None and older is not None:
-            older.set_url(self.url)
-            self.breaker = older
 
     def set_owned(self, partitions: int) -> None:
         """Set the number of partitions that this node owns."""
@@ -77,10 +69,6 @@ class Shaping:
     def is_probe(self, item: Item) -> bool:
         """Return whether the attempt for `item` probes a tripped breaker. Call it before `end`."""
         return self.breaker is not None and self.is_tripped and item.epoch == self.breaker.epoch
-
-    def has_old_url(self, item: Item) -> bool:
-        """Return whether the attempt for `item` went to a URL that the webhook no longer has."""
-        return self.breaker is not None and item.started and item.epoch < self.breaker.url_epoch
 
     def handler_hold(self, now_ms: int) -> tuple[HandlerHold, int | None] | None:
         """Return why the whole handler is held and until when (if known), or None if it is not."""

@@ -62,12 +62,9 @@ class Outcomes:
             return
         shaped, is_probe = self._scheduler.shaping, False
         if shaped is not None and newest.failure is None:
-            failed = isinstance(outcome, Failed)
-            if failed and shaped.has_old_url(newest):
-                self.discard(items)
-                return
             is_probe = shaped.is_probe(newest)
             hold_handler_ms = outcome.hold_handler_ms if isinstance(outcome, Failed) else None
+            failed = isinstance(outcome, Failed)
             self._scheduler.metrics.breaker_opened += shaped.end(
                 newest, failed, now_ms, hold_handler_ms
             )

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import threading
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -20,7 +18,7 @@ from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.servers.endpoints import for_each
 from tests.harness.servers.receiver import responding, running_receiver
-from tests.harness.waiting import TIMEOUT_S, until
+from tests.harness.waiting import until
 from tests.upgrades.releases import restart
 from tremula.client import open_client
 
@@ -79,7 +77,7 @@ async def test_a_receivers_pause_outlasts_the_nodes_membership(
 ) -> None:
     """A node leaves the group when it is slow, or when its session expires, and may join again.
 
-    Only another receiver ends the pause.
+    The pause does not carry over to a new URL.
     """
     monkeypatch.setattr(proposer, "GUARDED", ())  # so that a client may remove the node's member
     with (
@@ -113,33 +111,8 @@ async def test_a_receivers_pause_outlasts_the_nodes_membership(
             await until(has_decided)
             assert len(receiver.received) == 1
             await client.webhooks.update("ep_s", url=successor.url)
-            await until(lambda: len(successor.received) == 2)
-
-
-@pytest.mark.slow
-async def test_failures_at_the_previous_url_delay_no_event(tmp_path: Path) -> None:
-    """When the URL changes, one event waits for its retry, and another is in flight."""
-    may_respond = threading.Event()
-
-    def fail_late(request: Any) -> None:
-        may_respond.wait(TIMEOUT_S)
-        responding(429, Retry_After="3600")(request)
-
-    with (
-        running_receiver(responding(500, Retry_After="3600"), fail_late) as receiver,
-        running_receiver() as successor,
-        running_node(tmp_path, SETTINGS) as endpoint,
-    ):
-        async with open_client(endpoint) as client:
-            await client.webhooks.create(receiver.url, "shop.>", name="s")
-            await client.publish("shop.paid", b"1", key="first")
-            await until(lambda: client.request("webhook.deliveries", ["ep_s"]))
-            await client.publish("shop.paid", b"2", key="second")
-            await until(lambda: len(receiver.received) == 2)
-            await client.webhooks.update("ep_s", url=successor.url)
+            await client.request("group.leave", [*await members(), "hook.ep_s"])
             await until(lambda: successor.received)
-            may_respond.set()
-            await until(lambda: len(successor.received) == 2)
 
 
 @pytest.mark.full
