@@ -60,6 +60,9 @@ CALENDARS: Final = (
 )
 """(timing, days back). The cron schedules reach back across daylight saving changes."""
 CLOCK_SLACK_MS: Final = 2_000
+CAUGHT_UP_SLOTS_MAX: Final = 2_000
+"""After a clock jump of hours, `missed="all"` has more slots to fire than the run has time for.
+A schedule that has fired this many is evidently catching up."""
 
 
 class Schedules(ClientsWorkload):
@@ -120,7 +123,8 @@ class SchedulesClient(RoundsClient[Schedules]):
         own = [each for each in listed or () if each["name"].startswith(f"{PREFIX}{self.number}")]
         async with trio.open_nursery() as nursery:
             for each in own:
-                if each["due_ms"] is None or each["due_ms"] > now_ms - 1_000:
+                is_overdue = each["due_ms"] is not None and each["due_ms"] <= now_ms - 1_000
+                if not is_overdue or each["fired"] > CAUGHT_UP_SLOTS_MAX:
                     nursery.start_soon(self.send, client, "schedule.remove", each["name"])
         return listed is not None and not own
 
