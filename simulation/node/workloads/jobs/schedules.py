@@ -62,7 +62,7 @@ CALENDARS: Final = (
 CLOCK_SLACK_MS: Final = 2_000
 CAUGHT_UP_SLOTS_MAX: Final = 2_000
 """After a clock jump of hours, `missed="all"` has more slots to fire than the run has time for.
-A schedule that has fired this many is evidently catching up."""
+A schedule that fires this many while its client waits to remove it is evidently catching up."""
 
 
 class Schedules(ClientsWorkload):
@@ -98,6 +98,7 @@ class SchedulesClient(RoundsClient[Schedules]):
         self._worker = PlainWorker(self, f"job.{QUEUE}")
         self._has_queue = False
         self._names = 0
+        self._fired_at_finish: dict[str, int] = {}  # by name, when `finish` first saw it
         self._schedules: dict[str, dict[str, Any]] = {}  # timing and options, by name
         self._firings: dict[str, list[Any]] = {}  # one per schedule, planned too early
 
@@ -124,7 +125,8 @@ class SchedulesClient(RoundsClient[Schedules]):
         async with trio.open_nursery() as nursery:
             for each in own:
                 is_overdue = each["due_ms"] is not None and each["due_ms"] <= now_ms - 1_000
-                if not is_overdue or each["fired"] > CAUGHT_UP_SLOTS_MAX:
+                before = self._fired_at_finish.setdefault(each["name"], each["fired"])
+                if not is_overdue or each["fired"] - before > CAUGHT_UP_SLOTS_MAX:
                     nursery.start_soon(self.send, client, "schedule.remove", each["name"])
         return listed is not None and not own
 
