@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from cluster.core.raft.batch_delay import BatchDelay
 from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR
 from cluster.core.raft.disk_latency import STALL_REMEMBERED_S
-from cluster.core.raft.entry_format import seal
+from cluster.core.raft.entry_format import VERSION, seal
 from cluster.core.raft.leader import Replicator
 from cluster.core.raft.log import LogEntry
 from cluster.core.raft.membership import CHANGES_SINCE, Change, Membership, is_member_text
@@ -332,6 +332,8 @@ class Core(Replicator):
             self._transfer is None
             and self.log.running_commit is None  # meanwhile, proposals gather for one entry
             and self.log.last.index - self.applied_index < UNAPPLIED_ENTRIES_MAX
+            # Entries that are not applied yet may have raised the version.
+            and (self.ready_to_lead or self.versions.newest(self._progress) == VERSION)
             and self.clock.is_settled(now, self.members.voters)
         )
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import msgpack
 
 from cluster.core.machine import operations
@@ -9,7 +11,7 @@ from cluster.core.machine.operations import VERSION, VERSION_MIN
 from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP
 from cluster.core.raft.messages import Message
 from cluster.core.raft.versions import EntryVersions, Support
-from tests.cluster.core.raft.ensemble import Ensemble, Sent
+from tests.cluster.core.raft.ensemble import TIMING, Ensemble, Sent, hold
 
 
 class Mixed(Ensemble):
@@ -22,7 +24,11 @@ def written(nodes: Ensemble, value: str) -> int:
     """Propose a write and return the version of the resulting entry."""
     nodes.propose("a", value)
     nodes.settle()
-    entry = nodes.core("a").log.last
+    return _last_version(nodes, "a")
+
+
+def _last_version(nodes: Ensemble, name: str) -> int:
+    entry = nodes.core(name).log.last
     assert entry.command[0] == operations.REGULAR
     items = operations.unseal(entry.command[1:])
     assert items is not None
@@ -78,6 +84,27 @@ def test_a_later_leader_knows_the_version_from_its_state() -> None:
     assert versions.newest(["b", "c"]) == VERSION_MIN
     versions.agreed = VERSION
     assert versions.newest(["b", "c"]) == VERSION
+
+
+def test_a_leader_applies_its_log_before_it_writes_an_older_version() -> None:
+    """Its state has lost every entry, and a member that is down has announced no version."""
+    nodes = mixed("")
+    empty = copy.deepcopy(nodes.states["b"].rows)
+    assert written(nodes, "x") == VERSION
+    nodes.advance(TIMING.heartbeat)
+    nodes.crash("a")
+    nodes.crash("b")
+    nodes.states["b"].rows = empty
+    nodes.start("b")
+    nodes.join("b", "c")
+    nodes.alter = hold(nodes, "append_entries")
+    nodes.prefer_candidate("b")
+    nodes.until(lambda: nodes.core("b").is_leader)
+    results = nodes.propose("b", "y")
+    nodes.alter = lambda sent: sent.message
+    nodes.held.clear()
+    nodes.until(lambda: bool(results))
+    assert _last_version(nodes, "b") == VERSION
 
 
 def test_a_node_alone_writes_the_newest_version() -> None:

@@ -40,6 +40,8 @@ class RecordingState(ToyState):
 
     def __init__(self, members: Membership) -> None:
         super().__init__(members)
+        # As in a new cluster. Otherwise a leader's writes wait until its first entry is applied.
+        self.rows.entry_version = self.synced.entry_version = operations.VERSION
         self.ever_applied: list[str] = []
         self.busy = False
         self._pending_snapshots: list[SnapshotReady] = []
