@@ -60,7 +60,7 @@ class _Opened:
 
     group_id: int
     webhook: StoredWebhook
-    url: str  # when the lane was opened
+    has_new_url: bool = False  # if so, a pause may be that of either receiver
     activity: tuple[int, int] | None = None  # (newest revision, completed events) at the last check
     check_ms: int = 0
 
@@ -147,6 +147,7 @@ class OnDemandLanes:
         if status is None or webhook is None or status.id != opened.group_id:
             lane.is_dropped = True
         elif webhook != opened.webhook:
+            opened.has_new_url |= webhook.definition["url"] != opened.webhook.definition["url"]
             opened.webhook = webhook
             self._lanes.place(lane, self._placement(webhook))
 
@@ -174,8 +175,9 @@ class OnDemandLanes:
         """Remove a lane that has left its group, which may have new events by now."""
         self._lanes.close(lane)
         opened, shaping = self._opened.pop(lane.name), lane.work.scheduler.shaping
-        if shaping and shaping.breaker and shaping.breaker.state is BreakerState.OPEN:
-            self._breakers[opened.group_id, opened.url] = shaping.breaker
+        breaker = shaping.breaker if shaping else None
+        if breaker and breaker.state is BreakerState.OPEN and not opened.has_new_url:
+            self._breakers[opened.group_id, opened.webhook.definition["url"]] = breaker
         self._history.note_idle(lane.name)
         self._changed[lane.placement.group] = None
 
@@ -256,12 +258,14 @@ class OnDemandLanes:
             return
         webhook = webhook_state.find(connection, name)
         if status and webhook and (placement := self._placement(webhook)):
-            url = webhook.definition["url"]
-            self._opened[name] = _Opened(status.id, webhook, url)
+            receiver = status.id, webhook.definition["url"]
+            if status.has_members and receiver in self._breakers:
+                return  # it would take partitions from members that can send
+            self._opened[name] = _Opened(status.id, webhook)
             self._joining.append(lane := self._lanes.open(placement, is_on_demand=True))
             lane.is_stale = False  # it has no assignments until it has joined
             if (shaping := lane.work.scheduler.shaping) is not None:
-                shaping.breaker = self._breakers.pop((status.id, url), shaping.breaker)
+                shaping.breaker = self._breakers.pop(receiver, shaping.breaker)
             if self._is_burst:
                 lane.progress.delay_ms *= BURST_CHECKPOINT_FACTOR
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import trio
 
 from benchmarks.endpoints.site import children_of
 from cluster.core.server import proposer
@@ -20,10 +21,16 @@ from tests.harness.servers.endpoints import for_each
 from tests.harness.servers.receiver import responding, running_receiver
 from tests.harness.waiting import until
 from tests.upgrades.releases import restart
-from tremula.client import open_client
+from tremula.client import Client, open_client
 
 SETTINGS = OPENED + "[limits.hooks]\nwebhook_idle_ms = 200\n"
 COUNT = 9
+BUSY_COUNT = 200
+
+
+async def _members(client: Client) -> list[str]:
+    group = await client.group("hook.ep_s").describe()
+    return [each["member"] for each in group["members"]]
 
 
 @pytest.mark.slow
@@ -87,10 +94,6 @@ async def test_a_receivers_pause_outlasts_the_nodes_membership(
     ):
         async with open_client(endpoint) as client:
 
-            async def members() -> list[str]:
-                group = await client.group("hook.ep_s").describe()
-                return [each["member"] for each in group["members"]]
-
             async def has_failed() -> bool:
                 return bool(await client.request("webhook.deliveries", ["ep_s"]))
 
@@ -102,8 +105,8 @@ async def test_a_receivers_pause_outlasts_the_nodes_membership(
             await until(has_failed)
             waiting = await client.publish("shop.paid", b"2", key="second")
             await until(is_paused)
-            await client.request("group.leave", [*await members(), "hook.ep_s"])
-            await until(members)
+            await client.request("group.leave", [*await _members(client), "hook.ep_s"])
+            await until(lambda: _members(client))
 
             async def has_decided() -> bool:
                 return len(receiver.received) > 1 or await is_paused()
@@ -111,8 +114,66 @@ async def test_a_receivers_pause_outlasts_the_nodes_membership(
             await until(has_decided)
             assert len(receiver.received) == 1
             await client.webhooks.update("ep_s", url=successor.url)
-            await client.request("group.leave", [*await members(), "hook.ep_s"])
+            await client.request("group.leave", [*await _members(client), "hook.ep_s"])
             await until(lambda: successor.received)
+
+
+@pytest.mark.slow
+async def test_a_receivers_pause_does_not_pass_to_the_first_url(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The URL changes and changes back, before the node leaves the group and joins again."""
+    monkeypatch.setattr(proposer, "GUARDED", ())  # so that a client may remove the node's member
+    with (
+        running_receiver() as healthy,
+        running_receiver(responding(429, Retry_After="3600")) as overloaded,
+        running_node(tmp_path, OPENED) as endpoint,
+    ):
+        async with open_client(endpoint) as client:
+
+            async def reaches_overloaded() -> bool:
+                await client.publish("shop.paid", b"2", key="second")
+                return bool(overloaded.received)
+
+            async def is_paused() -> bool:
+                return "breaker is open" in str(await client.hooks.explain(waiting))
+
+            await client.webhooks.create(healthy.url, "shop.>", name="s")
+            await client.publish("shop.paid", b"1")
+            await until(lambda: healthy.received)
+            await client.webhooks.update("ep_s", url=overloaded.url)
+            await until(reaches_overloaded)
+            waiting = await client.publish("shop.paid", b"3", key="third")
+            await until(is_paused)
+            await client.webhooks.update("ep_s", url=healthy.url)
+            (member,) = await _members(client)
+            count = len(healthy.received)
+            await client.request("group.leave", [member, "hook.ep_s"])
+            await until(lambda: len(healthy.received) > count)
+
+
+@pytest.mark.slow
+async def test_a_paused_node_takes_no_events_from_one_that_can_send(tmp_path: Path) -> None:
+    """The paused node loses its session, and returns while the webhook is busy."""
+    settings = OPENED + "[limits.hooks]\nwebhook_idle_ms = 1000\nmember_ttl_ms = 3000\n"
+    settings += "keepalive_ms = 500\n"
+    with running_receiver(responding(429, Retry_After="3600"), responding(204)) as receiver:
+        async with RealCluster(tmp_path, settings=settings) as cluster:
+            async with cluster.client() as client:
+                await client.webhooks.create(receiver.url, "shop.>", name="s")
+                await client.publish("shop.paid", b"", key="first")
+                await until(lambda: client.request("webhook.deliveries", ["ep_s"]))
+                (member,) = await _members(client)
+            paused = member.partition("/")[0]
+            cluster.pause(paused)
+            async with cluster.client(*(set("abc") - {paused})) as client:
+                await until(lambda: len(receiver.received) > 1)
+                cluster.resume(paused)
+                await cluster.until_converged()
+                for number in range(BUSY_COUNT):
+                    await client.publish("shop.paid", b"", key=str(number))
+                    await trio.sleep(0.02)  # so that the node checks the group meanwhile
+                await until(lambda: len(receiver.received) >= 2 + BUSY_COUNT)
 
 
 @pytest.mark.full
