@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import trio
 
 from benchmarks.endpoints.site import children_of
 from cluster.core.server import proposer
@@ -25,7 +24,7 @@ from tremula.client import Client, open_client
 
 SETTINGS = OPENED + "[limits.hooks]\nwebhook_idle_ms = 200\n"
 COUNT = 9
-BUSY_COUNT = 200
+BUSY_COUNT = 400
 
 
 async def _members(client: Client) -> list[str]:
@@ -170,10 +169,10 @@ async def test_a_paused_node_takes_no_events_from_one_that_can_send(tmp_path: Pa
                 await until(lambda: len(receiver.received) > 1)
                 cluster.resume(paused)
                 await cluster.until_converged()
-                for number in range(BUSY_COUNT):
-                    await client.publish("shop.paid", b"", key=str(number))
-                    await trio.sleep(0.02)  # so that the node checks the group meanwhile
-                await until(lambda: len(receiver.received) >= 2 + BUSY_COUNT)
+                # One at a time, so that the node checks the busy group several times meanwhile.
+                for count in range(2, BUSY_COUNT):
+                    await client.publish("shop.paid", b"", key=str(count))
+                    await until(lambda count=count: len(receiver.received) > count)
 
 
 @pytest.mark.full
