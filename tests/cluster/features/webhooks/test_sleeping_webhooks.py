@@ -129,20 +129,17 @@ async def test_a_receivers_pause_does_not_pass_to_the_first_url(
         running_node(tmp_path, OPENED) as endpoint,
     ):
         async with open_client(endpoint) as client:
-
-            async def reaches_overloaded() -> bool:
-                await client.publish("shop.paid", b"2", key="second")
-                return bool(overloaded.received)
+            sent: list[int] = []
 
             async def is_paused() -> bool:
-                return "breaker is open" in str(await client.hooks.explain(waiting))
+                """Publish until an event is held. Earlier ones reach either receiver."""
+                sent.append(await client.publish("shop.paid", b"2", key=str(len(sent))))
+                return "breaker is open" in str([await client.hooks.explain(r) for r in sent[-3:]])
 
             await client.webhooks.create(healthy.url, "shop.>", name="s")
             await client.publish("shop.paid", b"1")
             await until(lambda: healthy.received)
             await client.webhooks.update("ep_s", url=overloaded.url)
-            await until(reaches_overloaded)
-            waiting = await client.publish("shop.paid", b"3", key="third")
             await until(is_paused)
             await client.webhooks.update("ep_s", url=healthy.url)
             (member,) = await _members(client)
