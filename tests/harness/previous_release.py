@@ -19,8 +19,9 @@ COMMITS: Final = {
     12: "44ef1fb9",
     13: "72d1a3fe",
     14: "408c1f2f",
+    15: "07aca86b",
 }
-"""Releases 0.2.0 to 0.7.0, by their entry version."""
+"""Releases 0.2.0 to 0.8.0, by their entry version."""
 ENTRY_VERSION: Final = max(COMMITS)
 CACHE: Final = ROOT / ".pytest_cache" / "releases"
 """All tests share one copy of a release, so that its bytecode is compiled once."""

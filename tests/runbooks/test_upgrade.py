@@ -16,7 +16,7 @@ def test_an_upgrade_is_rolled_back_and_then_confirmed(site: Site, tmp_path: Path
     fails while the node runs."""
     old = " ".join(map("=".join, previous_release(tmp_path / "release").items()))
     start = "echo $$ > pid\n"
-    start += f'grep -qsF 0.8 installed || export {old}\nexec {sys.executable} -m cluster.cli "$@"'
+    start += f'grep -qsF 0.9 installed || export {old}\nexec {sys.executable} -m cluster.cli "$@"'
     site.set_up(start=False)
     for name in "abc":
         site.programs[name] = ("sh", "-c", start, "cluster")
