@@ -28,7 +28,6 @@ from hooks.attempts.runner import Runner, problems_of
 from hooks.configuration.definition import HandlerDefinition, HandlerType, handler_of
 from hooks.configuration.file_settings import TEMPLATE_FILTER
 from hooks.configuration.terms import Scope
-from hooks.execution.events import guards
 from hooks.execution.events.partition import Item
 from hooks.execution.membership.checkpoints import Checkpoints
 from hooks.execution.membership.lane import Lane
@@ -419,7 +418,7 @@ class HookService:
         now_ms = self.port.monotonic_ms()
         # A snapshot replaces the connection, and may have moved partitions before `_on_applied`.
         is_early = now_ms < self._poll_due_ms and self.port.connection is self._polled_state
-        if is_early and not guards.is_poll_urgent(self.port, self._placed_for):
+        if is_early and self._has_current_handlers():
             return
         self._poll_due_ms = now_ms + self.limits.assignments_poll_ms
         self._needs_poll = False
@@ -444,6 +443,15 @@ class HookService:
             registrar.set_problems(problems | waiting | self._lanes.problems)
         self._poll_groups()
         self._announce_change()
+
+    def _has_current_handlers(self) -> bool:
+        """Return whether the cluster's handlers and their settings are those that were loaded.
+
+        Reading must wait for a change to be loaded, or it would pass over events that only the new
+        handlers or settings select. Hot path.
+        """
+        changes = registrations.change_count(self.port.connection)
+        return self._placed_for is not None and self._placed_for[0] == changes
 
     def _poll_groups(self) -> None:
         """Put the lanes whose groups have changed on the agenda."""
@@ -577,9 +585,12 @@ class HookService:
         if groups.assignments_version(self.port.connection) != self._assignments_version:
             self._poll_due_ms = 0  # a woken webhook must not wait
         elif (
-            self._needs_poll and not self._lanes.agenda.has_polled and self._reader.skip_unrelated()
+            self._needs_poll
+            and not self._lanes.agenda.has_polled
+            and self._has_current_handlers()
+            and self._reader.skip_unrelated()
         ):
-            return  # a check for new handlers is already pending, and nothing else matters
+            return  # the next poll is already pending, and nothing else matters
         self._needs_poll = True
         self.wake()
 

@@ -17,7 +17,7 @@ from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.ports import ClusterPort
-from hooks.replicated import callable_hooks, registrations
+from hooks.replicated import callable_hooks
 from pubsub.group_state import call_table, timer_table
 from tremula.effects import Effect
 from tremula.events import calls
@@ -85,19 +85,6 @@ class Guard:
             result = writes[-1].arguments[1:]
             writes = writes[:-1]
         return (*reads, Effect(calls.FINISH_CALL, (self.revision, *result)), *writes)
-
-
-def is_poll_urgent(port: ClusterPort, seen: Sequence[object] | None) -> bool:
-    """Return whether a service must load the changed handlers before it reads more. Hot path.
-
-    After a deploy, calls and timers are addressed to the new handler. The old one would skip them,
-    and the new one would continue after them. `seen[0]` is the `registrations.change_count` at
-    which the service last loaded the handlers.
-    """
-    if seen is not None and seen[0] == registrations.change_count(port.connection):
-        return False
-    query = "SELECT EXISTS (SELECT 1 FROM calls) OR EXISTS (SELECT 1 FROM timers)"
-    return bool(port.connection.execute(query).get)
 
 
 def refusal(reason: str) -> Failed:

@@ -214,3 +214,19 @@ async def test_handlers_keep_up_with_a_bulk_load_of_other_events(clock: MockCloc
                 fleet.cluster.do("publish", "orders.created", None, b"", None, None)
             await trio.lowlevel.checkpoint()
         assert len(fleet.revisions("filtered")) == len(fleet.revisions("orders")) == 1
+
+
+async def test_an_event_is_routed_by_the_settings_that_preceded_it(clock: MockClock) -> None:
+    """The service polls for changes, and must not pass over events before its next poll."""
+    async with running_fleet() as fleet:
+        fleet.add_handler("h", returns_immediately)
+        await fleet.start("a")
+        await trio.sleep(1)
+        fleet.cluster.do("hook.settings", {"publish_topics": ["hooks.cluster.*"]})
+        await trio.sleep(1)
+        fleet.cluster.put("hidden")
+        await trio.sleep(0.01)
+        fleet.cluster.do("hook.settings", {"publish_topics": []})
+        fleet.cluster.put("shown")
+        await fleet.until_done("h")
+        assert "shown" in [run.key for run in fleet.ended]
