@@ -108,8 +108,9 @@ def _names(nodes: int | Sequence[str]) -> list[str]:
 def _refuse_open_states() -> None:
     """Refuse to run while a node's state is open in this process, because it would lose its VFS."""
     if not _open_states():
-        return
+        return  # the usual case, without a collection, whose cost grows with the application
     gc.unfreeze()  # code that ran in this process may have frozen unreferenced states
+    gc.collect()
     if open_states := _open_states():
         raise RuntimeError(
             f"close these states of nodes before a simulated run: {', '.join(open_states)}"
@@ -117,5 +118,4 @@ def _refuse_open_states() -> None:
 
 
 def _open_states() -> list[str]:
-    gc.collect()
     return [each.filename for each in apsw.connections() if each.open_vfs == CHECKSUMS]

@@ -25,6 +25,22 @@ def test_only_a_referenced_state_is_refused(tmp_path: Path) -> None:
     gc.freeze()  # as in tests/memory.py
 
 
+def test_a_run_forces_no_collection_after_another_run() -> None:
+    """A full collection visits every object of the user's application."""
+
+    async def scenario(cluster: Cluster) -> None:
+        pass
+
+    SimulatedCluster(0).run(scenario, nodes=1)
+    gc.disable()
+    try:
+        before = gc.get_stats()
+        SimulatedCluster(0).run(scenario, nodes=1)
+        assert gc.get_stats() == before
+    finally:
+        gc.enable()
+
+
 def test_a_run_leaves_no_file_open() -> None:
     """A suite with many seeds would run out of descriptors."""
 
