@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from simulation.testing import Cluster, SimulatedCluster
+from simulation.testing.time_skipping import RECOVERY_S
 from tremula import Client, publish
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook, job
@@ -42,6 +43,23 @@ def test_idle_days_are_skipped_and_disturb_nothing() -> None:
             await cluster.advance(3)  # type: ignore[arg-type]
 
     SimulatedCluster(0).run(scenario, hooks=[pong])
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_settle_is_followed_by_a_recovery_only_after_a_fault(is_cut: bool) -> None:
+    """Simulating the recovery would be most of the work of a short test."""
+
+    async def scenario(cluster: Cluster) -> float:
+        if is_cut:
+            cluster.spawn("holder", hold_lock)
+            cluster.cut("holder", "a")
+        await cluster.settle()
+        began_s = trio.current_time()
+        await cluster.advance("3d")
+        return trio.current_time() - began_s
+
+    simulated_s = SimulatedCluster(0).run(scenario, nodes=1)
+    assert simulated_s > RECOVERY_S if is_cut else simulated_s < 3
 
 
 def test_timers_of_all_kinds_fire_in_order() -> None:
