@@ -9,7 +9,7 @@ import argparse
 import os
 import shlex
 from collections.abc import Generator, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import pytest
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tremula.testing import FakeCluster, LocalCluster, SimulatedCluster
 
 FIXTURE = "simulated_cluster"
-SEEDS_DEFAULT = 20
+SEEDS_DEFAULT = range(20)
 SEEDS_MAX = 100_000
 
 _RUNS = pytest.StashKey["SimulatedCluster"]()
@@ -28,9 +28,9 @@ _FAILED = pytest.StashKey[dict[str, int]]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("tremula", "simulated clusters (tremula)")
     group.addoption(
-        "--tremula-seeds", type=_seeds, default=range(SEEDS_DEFAULT), metavar="N|A:B",
+        "--tremula-seeds", type=_seeds, default=SEEDS_DEFAULT, metavar="N|A:B",
         help="run each test of a simulated cluster under N seeds, or A to B without B "
-        f"(default: {SEEDS_DEFAULT})",
+        f"(default: the seeds of the test's marker, or {len(SEEDS_DEFAULT)})",
     )  # fmt: skip
     group.addoption(
         "--tremula-seed", type=_seed, default=None, metavar="N", help="replay this one seed",
@@ -50,14 +50,21 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "local_cluster(hooks=[], config=''): the arguments of the fixture local_cluster"
     )
+    config.addinivalue_line(
+        "markers", f"{FIXTURE}(nodes=3, seeds=20): how many nodes and seeds the fixture uses"
+    )
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Create one test per seed, so that no state carries over between seeds."""
     if FIXTURE in metafunc.fixturenames:
         options = metafunc.config.option
-        one: int | None = options.tremula_seed
-        seeds: range = options.tremula_seeds if one is None else range(one, one + 1)
+        marked = _marker_arguments(metafunc.definition)
+        seeds: range = options.tremula_seeds
+        if options.tremula_seed is not None:
+            seeds = range(options.tremula_seed, options.tremula_seed + 1)
+        elif seeds is SEEDS_DEFAULT and "seeds" in marked:  # `--tremula-seeds 20` is only equal
+            seeds = range(marked["seeds"])
         runs = {f"seed{seed}": (seed, False) for seed in seeds}
         if options.tremula_crash_steps:
             runs |= {f"seed{seed}-crash-steps": (seed, True) for seed in seeds}
@@ -94,6 +101,7 @@ def local_cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
 def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
     """A cluster of production nodes on virtual time: `simulated_cluster.run(scenario, hooks=...)`.
 
+    The marker of this name sets the number of nodes and seeds.
     See docs/guides/testing-hooks.md in Tremula's manual.
     """
     from tremula.testing import SimulatedCluster
@@ -104,7 +112,11 @@ def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
     if failed is not None and not request.config.option.tremula_all_seeds:
         pytest.skip(f"seed {failed} has failed; --tremula-all-seeds runs the others too")
     seed, crash_steps = request.param
-    simulated = request.node.stash[_RUNS] = SimulatedCluster(seed, crash_steps=crash_steps)
+    if any(mark.name == FIXTURE and "seeds" in mark.kwargs for mark in request.node.callspec.marks):
+        _reject_marker(request.node, "pytest.param cannot set seeds; mark the test function")
+    nodes = _marker_arguments(request.node).get("nodes")
+    simulated = SimulatedCluster(seed, crash_steps=crash_steps, nodes=nodes)
+    request.node.stash[_RUNS] = simulated
     return simulated
 
 
@@ -130,6 +142,27 @@ def pytest_runtest_makereport(
         lines = [*simulated.story(), "", f"replay: {_replay(item, simulated.seed)}{option}"]
         report.sections.append((f"simulated cluster, seed {simulated.seed}", "\n".join(lines)))
     return report
+
+
+def _marker_arguments(test: pytest.Item) -> dict[str, int]:
+    """Validate the test's markers, and return each argument from the closest one that has it."""
+    arguments: dict[str, int] = {}
+    for marker in test.iter_markers(FIXTURE):
+        if marker.args:
+            _reject_marker(test, "expected keyword arguments, as in (nodes=1, seeds=1)")
+        for name, value in marker.kwargs.items():
+            if name not in ("nodes", "seeds"):
+                _reject_marker(test, f"unknown argument {name!r}; expected nodes or seeds")
+            if type(value) is not int or value < 1:
+                _reject_marker(test, f"{name}={value!r}: expected a whole number from 1 on")
+            if name == "seeds" and value > SEEDS_MAX:
+                _reject_marker(test, f"seeds={value}: expected at most {SEEDS_MAX}")
+            arguments.setdefault(name, value)
+    return arguments
+
+
+def _reject_marker(test: pytest.Item, problem: str) -> NoReturn:
+    pytest.fail(f"{test.nodeid}: marker {FIXTURE}: {problem}", pytrace=False)
 
 
 def _name(item: Any) -> str:

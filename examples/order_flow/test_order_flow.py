@@ -1,8 +1,11 @@
 """Test the order flow on a simulated cluster: `pytest --tremula-crash-steps`."""
 
+import pytest
+
 from tremula.testing import Cluster, SimulatedCluster
 
 
+@pytest.mark.simulated_cluster(nodes=1, seeds=1)
 def test_orders_wait_three_days_for_their_payment(simulated_cluster: SimulatedCluster) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:

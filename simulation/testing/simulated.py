@@ -29,12 +29,20 @@ NODES_MAX = 9
 LIMIT_S = 600.0
 
 
+class _Default(int):
+    """A default in a signature, which can be told from the same number given by the caller."""
+
+
+_NODES_DEFAULT = _Default(3)
+
+
 class SimulatedCluster:
     """Runs scenarios. The same seed gives the same runs."""
 
-    def __init__(self, seed: int, *, crash_steps: bool = False) -> None:
+    def __init__(self, seed: int, *, crash_steps: bool = False, nodes: int | None = None) -> None:
         self.crash_steps = crash_steps  # whether to inject crashes at the steps of workflows
         self.seed = seed  # determines every random choice
+        self._names = _names(_NODES_DEFAULT if nodes is None else nodes)
         self._runs = 0
         self._last: ScenarioRun | None = None
 
@@ -43,7 +51,7 @@ class SimulatedCluster:
         scenario: Callable[[Cluster], Awaitable[T]],
         *,
         hooks: Sequence[HookSource] = (),
-        nodes: int | Sequence[str] = 3,
+        nodes: int | Sequence[str] = _NODES_DEFAULT,
         labels: Mapping[str, Mapping[str, str]] | None = None,
         outside: Mapping[str, object] | None = None,
         reload: Sequence[ModuleType] = (),
@@ -54,7 +62,8 @@ class SimulatedCluster:
         """Run `scenario(cluster)` on a fresh cluster with these hooks, and return its result.
 
         - `hooks`: modules with @hook functions, or their names.
-        - `nodes`: the number of nodes, or their names.
+        - `nodes`: the number of nodes, or their names. The default is the `nodes` of the marker
+          `simulated_cluster` or of the constructor, and otherwise three.
         - `labels`: labels by node name, for handlers with scope "selector".
         - `outside`: replacements for names in the modules. A dead node cannot call them.
         - `reload`: modules that the hooks import and whose state must die with a node.
@@ -75,7 +84,8 @@ class SimulatedCluster:
             callbacks = True
         loop = loop or loop_used_by(scenario, "trio")
         _refuse_open_states()
-        every = {name: dict[str, str]() for name in _names(nodes)}
+        names = self._names if nodes is _NODES_DEFAULT else _names(nodes)
+        every = {name: dict[str, str]() for name in names}
         for name, given in (labels or {}).items():
             if name not in every:
                 raise ValueError(f"labels: no node is called {name!r}, only {', '.join(every)}")

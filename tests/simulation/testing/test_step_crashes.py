@@ -66,6 +66,6 @@ def test_steps_repeat_but_their_effects_do_not(crash_steps: bool, times: int) ->
 def test_the_order_flow_passes_its_test_with_crashes() -> None:
     """The option adds a second run of the example's test."""
     folder = ROOT / "examples/order_flow"
-    code, output = run_pytest(folder, "--tremula-seeds", "1", "--tremula-crash-steps")
+    code, output = run_pytest(folder, "--tremula-crash-steps")
     assert code == 0, output
     assert "2 passed" in output
