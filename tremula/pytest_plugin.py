@@ -141,6 +141,8 @@ def pytest_runtest_makereport(
         option = " --tremula-crash-steps" if simulated.crash_steps else ""
         lines = [*simulated.story(), "", f"replay: {_replay(item, simulated.seed)}{option}"]
         report.sections.append((f"simulated cluster, seed {simulated.seed}", "\n".join(lines)))
+    if simulated is not None and report.when == "teardown":
+        del item.stash[_RUNS]  # pytest keeps its items, and each run would slow later collections
     return report
 
 

@@ -12,14 +12,19 @@ from tests.harness.pytest_process import run_pytest
 pytestmark = pytest.mark.slow
 
 MARKED = """
+import gc
+import weakref
+
 import pytest
 
 pytestmark = pytest.mark.simulated_cluster(nodes=1, seeds=1)
+earlier = weakref.WeakSet()
 
 async def names(cluster):
     return cluster.names
 
 def test_module(simulated_cluster):
+    earlier.add(simulated_cluster)
     assert simulated_cluster.run(names) == ["a"]
 
 @pytest.mark.simulated_cluster(seeds=2)
@@ -31,8 +36,9 @@ class TestClass:
     def test_run(self, simulated_cluster):
         assert simulated_cluster.run(names, nodes=3) == ["a", "b", "c"]
 
-def test_without_the_fixture():
-    pass
+def test_a_finished_run_is_released():
+    gc.collect()
+    assert not earlier
 """
 
 
@@ -42,7 +48,7 @@ def write_test(folder: Path, name: str, decorator: str) -> None:
 
 
 def test_the_closest_marker_sets_each_argument_and_run_overrides_it(tmp_path: Path) -> None:
-    """`nodes=3` wins although it equals the default."""
+    """`nodes=3` wins although it equals the default. No run outlives its test."""
     (tmp_path / "test_it.py").write_text(MARKED)
     code, output = run_pytest(tmp_path, "--strict-markers", "-rp")
     assert code == 0, output
@@ -51,7 +57,7 @@ def test_the_closest_marker_sets_each_argument_and_run_overrides_it(tmp_path: Pa
         "TestClass::test_seeds[seed0]",
         "TestClass::test_seeds[seed1]",
         "TestClass::test_run[seed0]",
-        "test_without_the_fixture",
+        "test_a_finished_run_is_released",
     ]
 
 
