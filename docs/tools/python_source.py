@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
+from enum import Enum
 from functools import cache
 from itertools import takewhile, zip_longest
 from typing import Any
@@ -113,7 +114,8 @@ def _inline_defaults(module: str, arguments: ast.arguments) -> None:
         for index, default in enumerate(defaults):
             if isinstance(default, ast.Name):
                 value = getattr(sys.modules[module], default.id, None)
-                if type(value) in (str, int, float):
+                is_integer = isinstance(value, int) and not isinstance(value, bool | Enum)
+                if is_integer or type(value) in (str, float):
                     defaults[index] = ast.Constant(value)
 
 
