@@ -209,7 +209,7 @@ class Cluster:
 
     def stop(self, node: str) -> None:
         """Stop a node as SIGTERM does. It finishes its attempts and hands over its work."""
-        self._run.has_had_faults = True
+        self._run.needs_recovery = True
         self._run.stage.stop(self._machine(node).name)
 
     def restart(self, *nodes: str) -> None:
@@ -221,7 +221,7 @@ class Cluster:
         """Suspend a node or a program for this long, as SIGSTOP and SIGCONT do."""
         seconds = in_seconds(seconds)
         process = self._process(node)
-        self._run.has_had_faults = True
+        self._run.needs_recovery = True
         if isinstance(process, Program):
             process.freeze(seconds)
         else:
@@ -236,21 +236,21 @@ class Cluster:
         if len(groups) < 2:
             raise ValueError('partition: give two or more sides, as in partition("a", ["b", "c"])')
         hosts = [[*map(self._host, group)] for group in groups]
-        self._run.has_had_faults = True
+        self._run.needs_recovery = True
         self._run.record("fault", "partition " + " | ".join(" ".join(group) for group in groups))
         for near, far in combinations(hosts, 2):
             cut_between(self._run.stage, near, far)
 
     def cut(self, sender: str, receiver: str) -> None:
         """Block the traffic in one direction. The opposite direction stays open."""
-        self._run.has_had_faults = True
+        self._run.needs_recovery = True
         self._run.stage.cut(self._host(sender), self._host(receiver))
         self._run.record("fault", f"cut {sender} → {receiver}")
 
     def slow_link(self, sender: str, receiver: str, seconds: float | Duration) -> None:
         """Add latency to the traffic in one direction."""
         seconds = in_seconds(seconds)
-        self._run.has_had_faults = True
+        self._run.needs_recovery = True
         self._run.stage.delay(self._host(sender), self._host(receiver), seconds)
         self._run.record("fault", f"{sender} → {receiver} takes {seconds:g} s more")
 
@@ -259,14 +259,14 @@ class Cluster:
         seconds = in_seconds(seconds)
         self._machine(node)
         self._run.record(node, f"a sync takes {seconds:g} s")
-        self._run.has_had_faults = True
+        self._run.needs_recovery = True
         self._run.stage.slow_disk(node, (seconds, 0.0))
 
     def set_clock(self, node: str, off_ms: int) -> None:
         """Offset a node's wall clock."""
         machine = self._machine(node)
         self._run.record(node, f"its clock is {off_ms} ms off")
-        self._run.has_had_faults = True
+        self._run.needs_recovery = True
         machine.clock_off_ms = off_ms
 
     def heal(self) -> None:
@@ -291,7 +291,7 @@ class Cluster:
         self._require_known("thing outside", name.partition(".")[0], things)
         if when not in ("before", "after"):
             raise ValueError(f'when={when!r}: "before" or "after" is expected')
-        self._run.has_had_faults = True
+        self._run.needs_recovery = True
         self._run.outside.traps.append(CrashTrap(name, when, power, restart_s))
 
     @asynccontextmanager
@@ -312,7 +312,7 @@ class Cluster:
         for kind in kinds or ():
             self._require_known("kind of fault", kind, CHAOS_KINDS + LASTING_KINDS)
         until = self.now + seconds
-        self._run.has_had_faults = True
+        self._run.needs_recovery = True
         self._run.begin_chaos(seconds, kinds, rate)
         try:
             yield
@@ -392,7 +392,7 @@ class Cluster:
             raise ValueError(f'no {kind} has the name "{name}"{hint}; there are: {known}')
 
     def _crash(self, names: Sequence[str], *, power: bool) -> None:
-        self._run.has_had_faults = True
+        self._run.needs_recovery = True
         for process in [self._process(name) for name in self._at_least_one(names)]:
             if isinstance(process, Program):
                 process.crash(power=power)

@@ -111,7 +111,7 @@ class ScenarioRun(Hosts):
         self.programs: list[Program] = []  # also those that have ended
         self.skipped_s = 0.0
         self.crashed_s = 0.0  # the last crash, on trio's clock
-        self.has_had_faults = False  # whether the scenario has asked for any
+        self.needs_recovery = False  # each fault that the scenario asks for sets it
         self.time_limit = trio.CancelScope()
         self._clients = 0
         self._scenario_clients: list[Client] = []
@@ -225,7 +225,7 @@ class ScenarioRun(Hosts):
 
     def last_fault_s(self) -> float:
         """Return the latest crash, start of a cut, end of a freeze or `heal`, on trio's clock."""
-        if not self.has_had_faults:
+        if not self.needs_recovery:
             return -math.inf  # `settle` heals too, but there was nothing to recover from
         return (
             max(

@@ -43,6 +43,8 @@ class SimulatedCluster:
         self.crash_steps = crash_steps  # whether to inject crashes at the steps of workflows
         self.seed = seed  # determines every random choice
         self._names = _names(_NODES_DEFAULT if nodes is None else nodes)
+        # A test without the marker may rely on the seconds that are simulated after `settle`.
+        self._always_recovers = nodes is None
         self._runs = 0
         self._last: ScenarioRun | None = None
 
@@ -94,6 +96,7 @@ class SimulatedCluster:
         self._runs += 1
         seed = f"{self.seed}/{self._runs}"
         run = self._last = ScenarioRun(seed, every, modules, outside or {}, loop, callbacks)
+        run.needs_recovery = self._always_recovers
         run.attempts.crashes_jobs = self.crash_steps
         crashes = crashing_steps() if self.crash_steps else nullcontext()
         with skip_operation(), repeatable_asyncio(), crashes:

@@ -45,9 +45,9 @@ def test_idle_days_are_skipped_and_disturb_nothing() -> None:
     SimulatedCluster(0).run(scenario, hooks=[pong])
 
 
-@pytest.mark.parametrize("is_cut", [False, True])
-def test_settle_is_followed_by_a_recovery_only_after_a_fault(is_cut: bool) -> None:
-    """Simulating the recovery would be most of the work of a short test."""
+@pytest.mark.parametrize(("marked_nodes", "is_cut"), [(1, False), (1, True), (None, False)])
+def test_a_marked_test_recovers_only_after_a_fault(marked_nodes: int | None, is_cut: bool) -> None:
+    """Simulating the recovery after `settle` would be most of the work of a short test."""
 
     async def scenario(cluster: Cluster) -> float:
         if is_cut:
@@ -58,8 +58,8 @@ def test_settle_is_followed_by_a_recovery_only_after_a_fault(is_cut: bool) -> No
         await cluster.advance("3d")
         return trio.current_time() - began_s
 
-    simulated_s = SimulatedCluster(0).run(scenario, nodes=1)
-    assert simulated_s > RECOVERY_S if is_cut else simulated_s < 3
+    simulated_s = SimulatedCluster(0, nodes=marked_nodes).run(scenario, nodes=1)
+    assert simulated_s > RECOVERY_S if is_cut or not marked_nodes else simulated_s < 3
 
 
 def test_timers_of_all_kinds_fire_in_order() -> None:
