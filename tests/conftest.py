@@ -21,6 +21,7 @@ pytest_plugins = [
     "tests.memory",
     "tests.properties",
     "tests.quick",
+    "tests.shuffle",
     "tests.slices",
     "tests.timeouts",
 ]

@@ -1,4 +1,4 @@
-"""The plugins that slice, seed and measure the tests."""
+"""The plugins that slice, shuffle, seed and measure the tests."""
 
 import os
 import re
@@ -57,6 +57,18 @@ def test_each_test_runs_in_one_slice(tmp_path: Path) -> None:
         _, output = run_pytest(tmp_path, *arguments, hash_seed=number, plugin="tests.slices")
         passed += re.findall(r"::(\S+) PASSED", output)
     assert sorted(passed) == [*(f"test_many[{n}]" for n in range(5)), "test_one"]
+
+
+@pytest.mark.slow
+def test_a_seed_decides_the_shuffled_order(tmp_path: Path) -> None:
+    (tmp_path / "test_cases.py").write_text(CASES)
+    orders = []
+    for seed, hash_seed in ("1", "1"), ("1", "2"), ("2", "1"):
+        arguments = "-v", f"--shuffle={seed}"
+        _, output = run_pytest(tmp_path, *arguments, hash_seed=hash_seed, plugin="tests.shuffle")
+        orders.append(re.findall(r"::(\S+) PASSED", output))
+    assert orders[0] == orders[1] != orders[2]
+    assert sorted(orders[2]) == [*(f"test_many[{n}]" for n in range(5)), "test_one"]
 
 
 @pytest.mark.slow

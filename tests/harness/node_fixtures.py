@@ -1,4 +1,4 @@
-"""A pytest plugin with a real node, for the tests of one module or for a single test."""
+"""A pytest plugin with a real node for each test, which costs about 50 ms of CPU time."""
 
 from collections.abc import Iterator
 
@@ -7,7 +7,7 @@ import pytest
 from tests.harness.cli_node import running_node
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Run a node with the default settings, and yield its client address as `HOST:PORT`."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
@@ -15,13 +15,6 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.fixture
-def fresh_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Like `endpoint`, but no other test uses the node."""
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
-
-
-@pytest.fixture(scope="module")
 def host_and_port(endpoint: str) -> tuple[str, int]:
     """Return the address of the same node as a pair."""
     host, _, port = endpoint.rpartition(":")

@@ -11,7 +11,7 @@ from tests.harness.cli_node import run, run_at, running_node
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a node with some events, and yield its client address."""
+    """Run a node with some events, which tests only read, and yield its client address."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
         for number in range(30):
             done = run(
@@ -20,6 +20,13 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
                 "--endpoints", address,
             )  # fmt: skip
             assert done.code == 0, done.err
+        yield address
+
+
+@pytest.fixture
+def empty(tmp_path: Path) -> Iterator[str]:
+    """Run a node to import into."""
+    with running_node(tmp_path) as address:
         yield address
 
 
@@ -121,21 +128,21 @@ def test_an_export_is_imported_once(endpoint: str, tmp_path: Path) -> None:
         assert len(chain.out.splitlines()) == 10
 
 
-def test_different_events_with_the_same_id_are_both_imported(endpoint: str) -> None:
+def test_different_events_with_the_same_id_are_both_imported(empty: str) -> None:
     """Arrays work like lines, duplicates are dropped, and numbers keep their form."""
     event = {"specversion": "1.0", "id": "7", "source": "test", "type": "import.twice"}
     events = [{**event, "data": n} for n in ("N", "other", "other")]
     text = json.dumps(events, indent=1).replace('"N"', '{"price": 10.00}')
-    ran = run_at(endpoint, "event", "import", "-", "--json", stdin=text)
+    ran = run_at(empty, "event", "import", "-", "--json", stdin=text)
     assert (ran.json["published"], ran.json["known"]) == (2, 1)
-    shown = run_at(endpoint, "event", "query", "--pattern", "import.twice", "--json").out
+    shown = run_at(empty, "event", "query", "--pattern", "import.twice", "--json").out
     assert '"data": {"price": 10.00}' in shown
 
 
-def test_a_bad_line_stops_an_import_with_its_number(endpoint: str) -> None:
+def test_a_bad_line_stops_an_import_with_its_number(empty: str) -> None:
     """The lines before it are published."""
     good = {"specversion": "1.0", "id": "1", "source": "test", "type": "import.bad", "data": 1}
-    ran = run_at(endpoint, "event", "import", "-", stdin=json.dumps(good) + "\nnonsense\n")
+    ran = run_at(empty, "event", "import", "-", stdin=json.dumps(good) + "\nnonsense\n")
     assert ran.code == 1
     assert "line 2: is not JSON" in ran.err
-    assert len(run_at(endpoint, "event", "query", "--pattern", "import.bad").out.splitlines()) == 1
+    assert len(run_at(empty, "event", "query", "--pattern", "import.bad").out.splitlines()) == 1

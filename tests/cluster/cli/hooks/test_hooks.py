@@ -17,6 +17,7 @@ from cluster.core.system.findings import Finding
 from cluster.features.support.diagnosis import handler_findings
 from tests.cluster.cli.trimmed import wait_until_trimmed
 from tests.harness.cli_node import CommandResult, allow_slow_responses, run, run_at, running_node
+from tests.harness.waiting import until_sync
 from tremula.client import blocking
 from tremula.client.connection.connector import Endpoint
 from tremula.errors import Malformed, Rejected, Timeout, UnknownRequest
@@ -55,7 +56,7 @@ command = ["sleep", "3"]
 
 
 @pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Run a single node whose handlers have joined their groups."""
     folder = tmp_path_factory.mktemp("node")
     (folder / "cli_hooks_module.py").write_text(MODULE)
@@ -64,6 +65,18 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         order = ("pub", "orders.made", "{}", "--key", "o0", "--wait-for", "note_order")
         assert run(*order, "--endpoints", address).code == 0
         yield address
+
+
+@pytest.fixture
+def endpoint(node: str) -> str:
+    """Wait for the attempts of earlier tests, which would otherwise be the newest in a history."""
+    with blocking.open_client(node) as client:
+
+        def lag() -> int:
+            return sum(row["lag"] for row in client.hooks.list() if row["handler"] != "stuck")
+
+        until_sync(lambda: lag() == 0)
+    return node
 
 
 def _put(endpoint: str, key: str) -> int:
@@ -335,7 +348,9 @@ def test_publish_topics_is_a_cluster_setting(endpoint: str) -> None:
 
 def test_a_range_is_replayed_to_a_handler(endpoint: str) -> None:
     """Each matching event is handled once more, as a new event."""
-    ran = run_at(endpoint, "hook", "replay", "note_order", "1..", "--key", "o0", "--wait")
+    order = ("pub", "orders.made", "{}", "--key", "r1", "--wait-for", "note_order", "--json")
+    first = run_at(endpoint, *order).json["revision"]
+    ran = run_at(endpoint, "hook", "replay", "note_order", f"{first}..", "--key", "r1", "--wait")
     assert (ran.code, ran.out.endswith(": 1 event\n")) == (0, True)
     query = ("event", "query", "--pattern", "hooks.group.event_replayed", "--limit", "1", "--json")
     revision = int(run_at(endpoint, *query).json["id"].rpartition("-")[2])

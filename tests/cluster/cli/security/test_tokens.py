@@ -10,11 +10,6 @@ from tremula.client import ClientOptions, blocking
 from tremula.errors import Malformed
 
 
-@pytest.fixture
-def endpoint(fresh_endpoint: str) -> str:
-    return fresh_endpoint
-
-
 def test_the_secret_stands_alone_on_standard_output(endpoint: str) -> None:
     """A script can capture it. Notes go to standard error."""
     made = run_at(endpoint, "token", "create", "ci", "--grant", "keys.read:app")

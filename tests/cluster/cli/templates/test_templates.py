@@ -36,11 +36,6 @@ reload_command = "{reload}"
 """
 
 
-@pytest.fixture
-def endpoint(fresh_endpoint: str) -> str:
-    return fresh_endpoint
-
-
 class Folder:
     """A directory with a template, its output, and a reload command that can be made to fail."""
 

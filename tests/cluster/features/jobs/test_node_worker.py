@@ -105,12 +105,20 @@ class Site(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def shared_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     folder = tmp_path_factory.mktemp("workers")
     (folder / "chores.py").write_text(MODULE)
     (folder / "export.sh").write_text(COMMAND)
     with running_node(folder, HANDLERS) as endpoint:
         yield Site(endpoint, folder)
+
+
+@pytest.fixture
+def site(shared_site: Site) -> Site:
+    """Remove the files through which earlier tests and their jobs have signalled each other."""
+    for name in ("endless", "deaf", "busy", "waits", "ready", "starts"):
+        (shared_site.folder / name).unlink(missing_ok=True)
+    return shared_site
 
 
 async def wait_until_finished(job: JobHandle) -> dict[str, Any]:
@@ -176,7 +184,6 @@ async def test_a_command_that_ignores_sigterm_is_killed_after_the_grace_period(s
     """Killing the command frees its slot for the next job."""
     for name in ("endless", "deaf"):
         (site.folder / name).touch()
-    (site.folder / "waits").unlink(missing_ok=True)
     async with open_client(site.endpoint) as client:
         job = await client.submit("exports", "export")
         await until((site.folder / "waits").exists)
@@ -245,9 +252,11 @@ async def test_the_timeout_of_a_job_ends_its_attempt(site: Site) -> None:
 async def test_an_event_becomes_a_job_that_runs(site: Site) -> None:
     """The handler receives the event, and the job can be inspected afterwards."""
     async with open_client(site.endpoint) as client:
+        earlier = await client.queue("hooks").list(name="copy")
         await client.publish("orders.placed", b"paid", key="a")
         await until(lambda: client.get("copy/a"), "the job has run")
-        (job,) = await client.queue("hooks").list(name="copy")
+        jobs = await client.queue("hooks").list(name="copy")
+        (job,) = [each for each in jobs if each not in earlier]
         assert job["state"] == "completed"
 
 

@@ -228,10 +228,10 @@ def test_an_operator_sets_an_owner_once(connect: Connect) -> None:
         admin.webhooks.update("old", owner="g")
         assert g.webhooks.update("old", {"timeout": "1s"})["webhook"] == "ep_old"
         for client in (admin, g):
-            for owner in ("h", None):
+            for owner in ("g2", None):
                 with pytest.raises(Rejected, match="cannot be changed"):
                     client.webhooks.update("old", {"owner": owner})
-        assert [each["webhook"] for each in admin.webhooks.list(owner="g,h")] == ["ep_old"]
+        assert [each["webhook"] for each in admin.webhooks.list(owner="g,g2")] == ["ep_old"]
 
 
 def test_owners_cannot_use_up_the_webhooks(

@@ -20,7 +20,7 @@ from cluster.cli.console.outcome import Exit
 from cluster.core.net.network import HANDSHAKE_TIMEOUT_S
 from cluster.core.security.certs import create_ca, issue
 from cluster.gateway.requests.route_call import PREFIX
-from tests.harness.cli_node import run
+from tests.harness.cli_node import run, running_node
 from tests.harness.gateways import TIMEOUT_S, gateway_process
 from tests.harness.ports import free_port_numbers
 from tests.harness.waiting import until_sync
@@ -32,6 +32,13 @@ LIMITS = {
     "address_connections_max": "12", "caller_requests_max": "2", "caller_streams_max": "2",
     "head_bytes_max": "2000", "head_max": "1s", "body_bytes_max": "1000", "body_max": "1s",
 }  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Run the node behind `small`."""
+    with running_node(tmp_path_factory.mktemp("node")) as address:
+        yield address
 
 
 @pytest.fixture(scope="module")

@@ -156,12 +156,12 @@ def test_a_request_without_a_reply_expires(api: Api) -> None:
     pending = api("POST", "/requests/stock.get?timeout_ms=600000", b"")
     assert pending.status == 202
     assert api("GET", f"/requests/{pending.json['id']}").status == 202
-    sent = api("POST", "/requests/prices.get?timeout_ms=1500", b"")
+    sent = api("POST", "/requests/stock.get?timeout_ms=1500", b"")
     expired = api("GET", f"/requests/{sent.json['id']}?wait=20")
     assert (expired.status, expired.json["reply"]) == (200, None)
-    assert api("POST", "/requests/prices.get?wait=1", b"").json["reply"] is None
+    assert api("POST", "/requests/stock.get?wait=1", b"").json["reply"] is None
     assert api("GET", "/requests/x").status == 400
-    assert api("POST", "/requests/prices.get?timeout_ms=0", b"").status == 400
+    assert api("POST", "/requests/stock.get?timeout_ms=0", b"").status == 400
 
 
 @pytest.mark.parametrize(("accept", "mark"), [("*/*", b"id: "), ("application/x-ndjson", b"{")])

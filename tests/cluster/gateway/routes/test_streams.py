@@ -35,7 +35,7 @@ MIB = 1024 * 1024
 EVENT = Event(7, "live", None, (b"x", None, None), None, None, None, 0, None, 0, 7, 0, 1)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def client(endpoint: str) -> Iterator[Client]:
     """Open a native client, which can publish while the gateway is stopped."""
     with open_client(endpoint) as client:
