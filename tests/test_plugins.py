@@ -61,6 +61,7 @@ def test_each_test_runs_in_one_slice(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_seed_decides_the_shuffled_order(tmp_path: Path) -> None:
+    """All workers of a run must collect the same order, although they hash strings differently."""
     (tmp_path / "test_cases.py").write_text(CASES)
     orders = []
     for seed, hash_seed in ("1", "1"), ("1", "2"), ("2", "1"):

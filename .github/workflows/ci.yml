@@ -1,4 +1,4 @@
-# All checks are in .ci/run, so that they also run on a developer's machine.
+# All checks for Linux are in .ci/run, so that they also run on a developer's machine.
 name: CI
 
 on:
@@ -28,3 +28,18 @@ jobs:
       # AppArmor profile. The runner's Chromium has none (actions/runner-images#12096).
       - run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
+
+  macos:
+    runs-on: macos-15 # Apple Silicon
+    timeout-minutes: 30
+    env:
+      PYTHON: python3.13
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: ./dev up -- .venv/bin/cluster kv put greeting hello
+      - run: ./dev test --no-fork tests/platforms

@@ -37,6 +37,7 @@ from cluster.core.system.logs import NodeLog
 from cluster.features.tracing.export import exporting
 from hooks.handlers.orphans import StrayReaper
 from hooks.ports import Spawn
+from tremula import clocks
 from tremula.runtime.loading.registry import Registry
 
 
@@ -57,11 +58,8 @@ class RealPorts:
 
     def asleep_ms(self) -> float:
         """Return how long the machine has been suspended since it booted."""
-        if sys.platform != "linux":
-            return 0.0
         # Read in this order, so that the time between the two calls does not count as sleep.
-        with_sleep = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-        return (with_sleep - time.clock_gettime_ns(time.CLOCK_MONOTONIC)) / 1_000_000
+        return (clocks.with_suspend() - clocks.while_awake()) * 1000
 
     def disk(self, path: Path) -> Disk:
         stats = os.statvfs(path)

@@ -153,7 +153,7 @@ class HooksConfig:
         boolean,
         None,
         "Import the code once and fork the processes, instead of importing it in each. By default"
-        " it is `TREMULA_PRELOAD`, and the plain default is `true`.",
+        " it is `TREMULA_PRELOAD`, and the plain default is `true`, except on macOS.",
     )
     strict: bool | None = setting(
         boolean,

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import socket
 import struct
+import sys
 from contextlib import suppress
 from typing import Final
 
@@ -20,6 +21,7 @@ PROBE_EVERY_S: Final = 1
 PROBES: Final = 4
 """Unanswered keepalive probes that count as silence on an idle connection."""
 
+_IS_LINUX: Final = sys.platform == "linux"  # elsewhere, the numbers and offsets below differ
 # From <linux/tcp.h>; the socket module does not define them.
 _TCP_THIN_LINEAR_TIMEOUTS: Final = 16
 _TCP_RTO_MIN_US: Final = 45  # since Linux 6.15
@@ -47,15 +49,15 @@ class SilenceDetector:
         self._socket = sock
         self._progress = (0, b"")
         self._silent_polls = 0  # consecutive polls with unacknowledged data and no progress
-        for option, value in _SOCKET_OPTIONS:
+        for option, value in _SOCKET_OPTIONS if _IS_LINUX else ():
             number = getattr(socket, option, None) if isinstance(option, str) else option
             if number is not None:
                 with suppress(OSError):  # an older kernel, or one that allows no other algorithm
                     sock.setsockopt(socket.IPPROTO_TCP, number, value)
 
     def is_silent(self) -> bool:
-        """Return whether the host stopped responding. Without TCP_INFO, kernel timeouts apply."""
-        if not hasattr(socket, "TCP_INFO"):
+        """Return whether the host stopped responding. Outside Linux, kernel timeouts apply."""
+        if not (_IS_LINUX and hasattr(socket, "TCP_INFO")):
             return False
         info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _DELIVERED.stop)
         if len(info) < _INFO.size:

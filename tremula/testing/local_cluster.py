@@ -89,7 +89,7 @@ class LocalCluster:
         modules = [each if isinstance(each, str) else each.__name__ for each in hooks]
         with ExitStack() as stack:
             self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="tremula-")))
-            ports = {name: _reserve_port(stack) for name in ("client", "peer", "http")}
+            ports = _reserve_ports(stack, "client", "peer", "http")
             self.endpoint: str = f"{HOST}:{ports['client']}"
             """The node's client address, which is also in `TREMULA_ENDPOINTS`."""
             stack.enter_context(redirect_clients(ports["client"]))
@@ -102,7 +102,8 @@ class LocalCluster:
             self.client: BlockingClient = stack.enter_context(open_client())
             """A blocking client for the test."""
             if program and modules:
-                self._start_hook_worker(modules, declared, _reserve_port(stack))
+                ports |= _reserve_ports(stack, "health")
+                self._start_hook_worker(modules, declared, ports["health"])
             self._wait_until(self._has_registered_handlers, "a handler")
             LocalCluster._current = self
             stack.callback(setattr, LocalCluster, "_current", None)  # after the workers' last task
@@ -291,12 +292,30 @@ def _declarations(config: str) -> dict[str, str]:
     return to_variables({**table, **table.get("hooks", {})})
 
 
-def _reserve_port(stack: ExitStack) -> int:
-    """Keep a port bound, so that no parallel test gets it. The node can still listen on it."""
-    reservation = stack.enter_context(socket.socket())
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
-    reservation.bind((HOST, 0))
-    return int(reservation.getsockname()[1])
+def _reserve_ports(stack: ExitStack, *names: str) -> dict[str, int]:
+    """Choose a port for each name, and keep it bound, so that no parallel test gets it.
+
+    Linux lets the node listen on such a port. BSD and macOS do not, so it is released there.
+    """
+    reservations = {name: stack.enter_context(_bind(0)) for name in names}
+    ports = {name: int(sock.getsockname()[1]) for name, sock in reservations.items()}
+    for name, port in ports.items():
+        try:
+            _bind(port).close()
+        except OSError:
+            reservations[name].close()
+    return ports
+
+
+def _bind(port: int) -> socket.socket:
+    sock = socket.socket()
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
+        sock.bind((HOST, port))
+    except OSError:
+        sock.close()
+        raise
+    return sock
 
 
 def _is_ready(http_port: int) -> bool:

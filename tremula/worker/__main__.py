@@ -35,7 +35,7 @@ def main() -> None:
     parser = _parser()
     options = parser.parse_args()
     if not hasattr(os, "fork"):
-        parser.error("this system cannot fork: use client.work, or WSL")
+        parser.error("this system cannot fork: use client.work, or WSL2")
     from tremula.runtime.processes.resources import core_count
     from tremula.worker.supervisor import supervise
     from tremula.worker.worker_site import take_role

@@ -28,6 +28,7 @@ When no others are free, starting a subprocess waits, and peers and health probe
 """
 WHERE_TO_RAISE: Final = "LimitNOFILE in a systemd unit, ulimit -Hn in a shell"
 _FULL_RESERVE_FROM: Final = 512  # below this limit the reserves shrink proportionally
+_OPEN_MAX: Final = 10_240  # from macOS's syslimits.h: a soft limit that every version accepts
 
 
 def limit() -> int | None:
@@ -37,9 +38,14 @@ def limit() -> int | None:
 
 
 def raise_limit() -> None:
-    """Raise the soft limit to the hard limit. Raises OSError or ValueError."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    """Raise the soft limit to the hard limit. Raises OSError or ValueError.
+
+    macOS has no hard limit. It refuses an unlimited soft one, or else does not honour it.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _OPEN_MAX if hard == resource.RLIM_INFINITY else hard
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def is_reserved(number: int, reserved: int) -> bool:

@@ -1,8 +1,8 @@
 """Handle received bytes where trio waits for sockets, without waking a task (ADR 0062).
 
 Each hop of a write would otherwise cost a system call and a pass of trio's scheduler. This uses
-private names of trio, whose minor version is pinned. Without `install`, as in the simulator, the
-same callbacks run in their tasks.
+private names of trio, whose minor version is pinned. Without `install`, as in the simulator, or
+without epoll, as on macOS, the same callbacks run in their tasks.
 
 `install` wraps trio's I/O manager in a `_Poller`, which has an epoll of its own for the sessions'
 sockets and for trio's epoll. A task that calls `receive_while` registers its socket there and
@@ -26,6 +26,9 @@ from tremula.private_names import of_trio
 if hasattr(select, "epoll"):
     of_trio.check_for_socket_callbacks()
     from trio._core._run import GLOBAL_RUN_CONTEXT
+
+    _new_epoll = select.epoll
+    _READABLE = select.POLLIN  # the same as EPOLLIN
 
 WAIT_S_MAX = 3600.0  # there may be no deadline, but epoll needs a finite number
 TURN_S_MIN, TURN_S_MAX = 0.01, 0.05
@@ -75,7 +78,7 @@ class _Reader:
 
     async def run(self) -> bool:
         try:
-            self._poller.epoll.register(self._tcp.fileno(), select.EPOLLIN)
+            self._poller.epoll.register(self._tcp.fileno(), _READABLE)
         except OSError as error:
             self._tcp.close(f"receive failed: {error}")
             return False
@@ -124,8 +127,8 @@ class _Poller:
         self.process_events = self._manager.process_events
         self.readers: dict[int, _Reader] = {}
         self._turn_ended_at = 0.0
-        self.epoll = select.epoll()
-        self.epoll.register(self._manager_descriptor, select.EPOLLIN)
+        self.epoll = _new_epoll()
+        self.epoll.register(self._manager_descriptor, _READABLE)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._manager, name)

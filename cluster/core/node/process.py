@@ -9,6 +9,7 @@ import ctypes
 import gc
 import os
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -96,7 +97,8 @@ def _killed_by(setting: Callable[[], None]) -> int:
 
 
 def _schedule_as_batch() -> None:
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    if sys.platform == "linux":
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _keep_free_memory() -> None:

@@ -49,7 +49,7 @@ from cluster.core.raft.membership import Membership
 from cluster.core.raft.snapshot import SnapshotSink, SnapshotSource
 from cluster.core.storage.datadir import DataDir, replace_database
 from cluster.core.storage.divergence import ComparisonVerdict
-from cluster.core.storage.large_files import freed_in_thread
+from cluster.core.storage.large_files import freed_in_thread, sync_data
 from cluster.core.system.blocking import Blocking, cancellation_check, in_thread
 from cluster.core.system.private_files import open_private
 from pubsub.log import Tail
@@ -557,7 +557,7 @@ class FileSink:
             self._unsynced_bytes += len(data)
             if self._unsynced_bytes >= INCOMING_SYNC_BYTES:
                 self._unsynced_bytes = 0
-                os.fdatasync(self._file.fileno())
+                sync_data(self._file.fileno())
 
     def seal(self) -> None:
         with self._writing():

@@ -28,6 +28,7 @@ from cluster.core.machine.machine import Machine
 from cluster.core.raft.log import StorageFailed
 from cluster.core.storage.disk_space import DiskSpace
 from cluster.core.storage.indexing import EventIndex
+from cluster.core.storage.large_files import keep_open, sync_data
 from cluster.core.storage.storage import Storage
 from cluster.core.system.blocking import Blocking
 from cluster.core.system.logs import NodeLog
@@ -164,9 +165,8 @@ class Defragmenter:
 
         def keep(*paths: Path) -> None:
             for each in paths:
-                # Closing any other descriptor would release SQLite's locks on a file that stays.
                 with suppress(OSError):
-                    deleted.callback(os.close, os.open(each, os.O_PATH))
+                    keep_open(each, deleted)
 
         try:
             create_private_database(path)
@@ -281,7 +281,7 @@ class _Follower:
 
 def _sync_file(path: Path) -> None:
     with path.open("rb") as file:
-        os.fdatasync(file.fileno())
+        sync_data(file.fileno())
 
 
 def _failure(detail: str) -> Rejected:

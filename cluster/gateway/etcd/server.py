@@ -9,7 +9,6 @@ all further callbacks of `asyncio.Protocol` to an `Http2Connection`. Both protoc
 from __future__ import annotations
 
 import asyncio
-import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
@@ -39,20 +38,13 @@ from cluster.gateway.listener.connections import (
     protocols,
 )
 from cluster.gateway.listener.serving import Heartbeat, run_server
-from tremula.net.channel import KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES
+from tremula.net.channel import enable_keepalive
 from tremula.net.identity import key_id_of
 from tremula.net.reloading import Reloader
 from tremula.net.tls import server_context, subject_of
 
 _PREFACE: Final = b"PRI "  # how HTTP/2 begins (RFC 9113, section 3.4)
 _REFUSED: Final = GoAwayFrame(0, 0, ErrorCodes.ENHANCE_YOUR_CALM, TOO_MANY.encode())
-_KEEPALIVE: Final = (
-    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES),
-)
-"""gRPC connections and watches may be idle forever, so only TCP can find a dead client."""
 
 
 async def serve(
@@ -113,9 +105,9 @@ class _SharedConnection(GatewayConnection):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        # gRPC connections and watches may be idle forever, so only TCP can find a dead client.
         with suppress(OSError):  # the client may be gone already
-            for option in _KEEPALIVE:
-                transport.get_extra_info("socket").setsockopt(*option)
+            enable_keepalive(transport.get_extra_info("socket"))
         tls, certificate = transport.get_extra_info("ssl_object"), None
         if tls is not None and (subject := subject_of(tls.getpeercert())) is not None:
             certificate = subject.name, key_id_of(tls.getpeercert(binary_form=True))

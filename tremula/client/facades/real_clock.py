@@ -1,23 +1,16 @@
 """The clock of the client's own event loop."""
 
-import time
-from functools import partial
-
+from tremula import clocks
 from tremula.lazy_imports import trio
 
 
 class RealClock(trio.abc.Clock):
     """Keeps running when a test freezes time, because the cluster's leases do.
 
-    freezegun moves trio's default clock by decades. It replaces neither `clock_gettime` nor the
-    function inside a `partial`.
+    freezegun moves trio's default clock by decades.
     """
 
-    _read = staticmethod(
-        partial(time.clock_gettime, time.CLOCK_MONOTONIC)
-        if hasattr(time, "clock_gettime")
-        else partial(time.perf_counter)
-    )
+    _read = staticmethod(clocks.while_awake)
 
     def start_clock(self) -> None:
         pass

@@ -95,8 +95,19 @@ def detach_temporary_folders() -> list[str]:
 
 def has_listener() -> bool:
     """Return whether this process holds a port, which a second import could not open."""
-    sockets = [each for each in instances("socket.socket") if each.fileno() >= 0]
-    return any(each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) for each in sockets)
+    return any(_is_listening(each) for each in instances("socket.socket") if each.fileno() >= 0)
+
+
+def _is_listening(sock: socket.socket) -> bool:
+    with suppress(OSError, AttributeError):
+        return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
+    # macOS does not report that. There, a stream with a port but without a peer counts.
+    if sock.type != socket.SOCK_STREAM or sock.family not in (socket.AF_INET, socket.AF_INET6):
+        return False
+    with suppress(OSError):
+        sock.getpeername()
+        return False
+    return bool(sock.getsockname()[1])
 
 
 def _package_of(function: object) -> str:

@@ -23,7 +23,7 @@ from tremula.runtime.compat.exit_functions import call_exit_functions
 from tremula.runtime.compat.output_files import SharedFiles
 from tremula.runtime.interpreter.live_objects import instances
 from tremula.runtime.interpreter.open_files import file_id, flush, written_files
-from tremula.runtime.interpreter.preloading import Forks, Preloading
+from tremula.runtime.interpreter.preloading import Forks, Preloading, can_fork_imports
 
 log: Final = logging.getLogger("tremula.jobs")
 
@@ -53,6 +53,8 @@ class GuessedPreloading(Preloading):
         plain, _ = written_files()
         self._files.update(plain)
         self._libraries = import_state.libraries_with_exit_functions()
+        if not can_fork_imports():
+            return Forks.NONE
         if obstacle is None:
             return Forks.ALL
         self.warnings.append(

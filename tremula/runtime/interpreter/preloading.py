@@ -6,6 +6,7 @@ time. These processes call the methods of `Preloading` at each stage of their li
 """
 
 import atexit
+import sys
 import threading
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -23,6 +24,14 @@ class Forks(Enum):
     NONE = auto()
 
 
+def can_fork_imports() -> bool:
+    """Return False on macOS, whose libraries abort a fork of a process that has used them.
+
+    Even `urllib` uses them, to find the proxy. `multiprocessing` avoids forks there too.
+    """
+    return sys.platform != "darwin"
+
+
 class Preloading:
     """Follows the project's `preload`. The empty methods exist for `GuessedPreloading`."""
 
@@ -37,16 +46,17 @@ class Preloading:
     def prepare_forks(self, own_descriptor: int) -> Forks:
         """Finish the template's import, and return which runners inherit it."""
         preload = project.setting("preload")
-        if preload == "false":
+        is_shared = preload == "true" or (preload is None and can_fork_imports())
+        if not is_shared:
             atexit._run_exitfuncs()  # this import has only served to find the functions
         plain, _ = written_files()
         flush(plain)  # or each fork would write their buffers
-        if preload is None and threading.active_count() > 1:
+        if is_shared and preload is None and threading.active_count() > 1:
             self.warnings.append(
                 "the import has started a thread, which forked processes do not inherit: start it"
                 " in an @on_startup function, or declare `preload` (TREMULA_PRELOAD)"
             )
-        return Forks.NONE if preload == "false" else Forks.ALL
+        return Forks.ALL if is_shared else Forks.NONE
 
     def share_files(self) -> list[int]:
         """Return the descriptors that later imports of the code inherit."""

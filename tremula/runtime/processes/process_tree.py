@@ -118,10 +118,12 @@ def list_processes() -> tuple[list[int], Callable[[int], Process | None]]:
     import subprocess  # not at the top: the keeper starts faster without it
 
     command = ["/bin/ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat="]
-    lines, found = subprocess.check_output(command, text=True).splitlines(), {}
-    for *numbers, state in map(str.split, lines):
-        pid, parent, group = map(int, numbers)
-        found[pid] = Process(pid, 0, parent, group, session_of(pid), state[0] == "Z")
+    found = {}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as ps:
+        for *numbers, state in map(str.split, ps.communicate()[0].splitlines()):
+            pid, parent, group = map(int, numbers)
+            found[pid] = Process(pid, 0, parent, group, session_of(pid), state[0] == "Z")
+    found.pop(ps.pid, None)  # it would count as a living child of this process
     return list(found), found.get
 
 

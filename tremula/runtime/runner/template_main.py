@@ -3,7 +3,7 @@
 The supervisor (a worker or a node) starts one template for each version of the user's code. A
 *runner* executes that code. Its parent, the *keeper*, ends it and its descendants, even if the
 supervisor has died. A request brings three descriptors: the keeper's socket, the runner's socket,
-and the runner's shared memory (its board).
+and the runner's shared memory (its board). The template confirms them with a line on the first.
 
 If the import cannot be shared by forks, the template reports the functions that it has found, and
 then executes this module as a script, without the user's code. Each runner then executes the
@@ -20,6 +20,7 @@ import socket
 import sys
 import traceback
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -147,6 +148,8 @@ def _serve(descriptor: int, run: Run, adopts_orphans: bool, *, only_once: bool =
             request, descriptors, _, _ = socket.recv_fds(supervisor, 1, 3)
             if not descriptors:
                 break
+            with suppress(OSError):  # the supervisor no longer wants this process
+                os.write(descriptors[0], b"received 0\n")
             if os.fork() == 0:
                 supervisor.close()
                 os.close(descriptor)

@@ -152,12 +152,12 @@ class Child:
         self._has_output = trio.Event()
         self._has_output.set()
         connection, keepers_end = _socket_pair()
-        self.keeper = KeeperLink(connection)
         self._runner, runners_end = _socket_pair()
-        with keepers_end, runners_end, memory_file("tremula-board") as file:
+        with memory_file("tremula-board") as file:
             file.truncate(ctypes.sizeof(Board))
             self._board = Board.open(file.fileno())
-            template.fork([keepers_end.fileno(), runners_end.fileno(), file.fileno()])
+            self._in_transit = template.fork(keepers_end, runners_end, file.fileno())
+        self.keeper = KeeperLink(connection, on_report=self._in_transit.close)
 
     @property
     def is_tainted(self) -> bool:
@@ -303,6 +303,7 @@ class Child:
         """Serve the process until it is gone. Then call `end_calls`."""
         with self._runner:
             async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.template.close_at_exit, self._in_transit)
                 nursery.start_soon(self._read_runner)
                 nursery.start_soon(self._write_runner)
                 await self.keeper.wait_ended()

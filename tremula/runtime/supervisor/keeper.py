@@ -10,6 +10,7 @@ from __future__ import annotations
 import signal
 import socket
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 
@@ -22,11 +23,12 @@ from tremula.runtime.runner.protocol import READ_BYTES
 class KeeperLink:
     """The socket to one keeper. Times are on trio's clock."""
 
-    def __init__(self, connection: socket.socket) -> None:
+    def __init__(self, connection: socket.socket, on_report: Callable[[], None]) -> None:
         self.lease_until = inf
         self.is_ending = False  # the runner has exited, or is being killed for its lease
         self.to_monotonic = time.monotonic() - trio.current_time()
         self._socket = connection
+        self._on_report = on_report
         self._reports: dict[bytes, int] = {}
 
     @property
@@ -74,6 +76,7 @@ class KeeperLink:
             data = self._socket.recv(READ_BYTES)
             if not data:
                 return
+            self._on_report()
             *lines, rest = (rest + data).split(b"\n")
             for word, number in map(bytes.split, lines):
                 self._reports[word] = int(number)

@@ -12,7 +12,7 @@ import signal
 import socket
 import subprocess
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cache
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +24,7 @@ from tremula.runtime.interpreter import FILES_VARIABLE
 from tremula.runtime.loading.plans import FunctionPlan, plan_of_group, warnings_of
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.frames import FrameReader, pack
+from tremula.runtime.processes.process_tree import send_signal
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.dispatch import Dispatch
 from tremula.runtime.runner.protocol import RouteKey
@@ -181,15 +182,29 @@ class Template(trio.abc.AsyncResource):
         self._fork_request = protocol.FORK_SAVED
         self.is_outdated = False
 
-    def fork(self, descriptors: Sequence[int]) -> None:
-        """Request a child. If that fails, the other ends of its sockets just close."""
-        with suppress(OSError):
-            socket.send_fds(self._socket, [self._fork_request], descriptors)
+    def fork(self, keepers_end: socket.socket, runners_end: socket.socket, board: int) -> ExitStack:
+        """Request a child, and return the two sockets, to close once the template confirms them.
+
+        macOS shuts down a socket that its sender closes before it has been received. If the request
+        fails, they are closed at once, which the other ends see.
+        """
+        in_transit = ExitStack()
+        descriptors = [in_transit.enter_context(end).fileno() for end in (keepers_end, runners_end)]
+        try:
+            socket.send_fds(self._socket, [self._fork_request], [*descriptors, board])
+        except OSError:
+            in_transit.close()
+        return in_transit
+
+    async def close_at_exit(self, in_transit: ExitStack) -> None:
+        """Close the sockets of `fork` if the template exits, because it then confirms nothing."""
+        with in_transit:
+            await self.process.wait()
 
     async def aclose(self) -> None:
         """End the process. Its children continue."""
         if self.is_alive:
-            os.killpg(self.process.pid, signal.SIGKILL)
+            send_signal(-self.process.pid, signal.SIGKILL)
         self._socket.close()  # only now: it ends a hanging import, but not what that has started
         with trio.CancelScope(shield=True):
             await self.process.wait()

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import socket
 import threading
-import time
 from collections.abc import Callable, Collection, Generator
 from concurrent.futures import Future
 from contextlib import closing, suppress
@@ -22,7 +21,7 @@ from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from tremula import protocol
+from tremula import clocks, protocol
 from tremula.client.connection.connector import ATTEMPT_ERRORS, Affinity, Connector, Endpoint
 from tremula.client.connection.dispatcher import IDLE_S, Dispatcher
 from tremula.client.connection.drivers.exchange import Exchange
@@ -48,10 +47,7 @@ FRESH_S: Final = 0.001
 """A call that follows a step so closely does not check first whether the node has hung up."""
 THREAD_POLL_S: Final = 0.005
 
-# An idle connection also ages while the machine is suspended.
-now: Callable[[], float] = time.monotonic
-if hasattr(time, "CLOCK_BOOTTIME"):
-    now = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+now: Callable[[], float] = clocks.with_suspend  # an idle connection also ages during suspend
 
 
 class Wait(NamedTuple):
