@@ -87,7 +87,9 @@ def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: bool = Fa
 async def _run(config: NodeConfig, streams: NonBlockingStreams, until_eof: bool) -> bool:
     """Run the node until it stops. Return whether it must start again to repair its state."""
     starts_again = False
-    files_max = descriptors.limit()
+    # On macOS, children keep the raised limit. The original one is only 256, and the shell that
+    # would restore it drops the DYLD_* variables.
+    files_max = None if sys.platform == "darwin" else descriptors.limit()
     refused = process.settle(config.node.scheduling)
     socket_callbacks.install()
     async with trio.open_nursery() as nursery:

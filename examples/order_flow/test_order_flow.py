@@ -1,4 +1,4 @@
-"""Test the order flow on a simulated cluster: `pytest --tremula-crash-steps`."""
+"""Test the order flow on a simulated cluster: `python -m pytest --tremula-crash-steps`."""
 
 import pytest
 

@@ -110,8 +110,9 @@ class HooksConfig:
         array(handler_parsers.pattern.checked(publish_problem).then(Pattern), strings),
         (),
         "The system topics that reach handlers and subscribers. Empty means all. The log, key"
-        " watches, consumer groups, file handlers and key mirrors always have every event. This is"
-        " only the initial value, taken from the first node that starts with one; to change it, use"
+        " watches, consumer groups, file handlers and key mirrors always have every event. A change"
+        " also applies to the events that have not been read yet. This is only the initial value,"
+        " taken from the first node that starts with one; to change it, use"
         " `cluster hook settings`.",
     )
     modules: tuple[str, ...] = setting(

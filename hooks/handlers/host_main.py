@@ -67,7 +67,8 @@ class _NodeSite(Site):
         self._limits = limits = HookLimits(**settings["limits"])
         self._clients = settings["client"] and _Lazy(*settings["client"])
         self._needs_trio_in_main_thread = False
-        self.command = sys.orig_argv
+        # On macOS, the first argument may name the interpreter outside its virtual environment.
+        self.command = [sys.executable, *sys.orig_argv[1:]]
         self.outcome_bytes_max = limits.host_frame_bytes_max
         self.callback_s_max = limits.host_callbacks_ms_max / 1000
         self.callback_retry_s = limits.host_restart_ms_max / 1000

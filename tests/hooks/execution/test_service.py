@@ -216,7 +216,7 @@ async def test_handlers_keep_up_with_a_bulk_load_of_other_events(clock: MockCloc
         assert len(fleet.revisions("filtered")) == len(fleet.revisions("orders")) == 1
 
 
-async def test_an_event_is_routed_by_the_settings_that_preceded_it(clock: MockClock) -> None:
+async def test_an_event_is_never_routed_by_outdated_settings(clock: MockClock) -> None:
     """The service polls for changes, and must not pass over events before its next poll."""
     async with running_fleet() as fleet:
         fleet.add_handler("h", returns_immediately)

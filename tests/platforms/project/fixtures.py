@@ -1,5 +1,7 @@
 """The application's tests, with one for each fixture. test_macos.py runs them."""
 
+import sys
+
 import pytest
 import shop
 
@@ -21,6 +23,7 @@ def test_local_cluster(local_cluster: LocalCluster) -> None:
     client = local_cluster.client
     assert client.call(shop.deposit, 30, key="ann", timeout="90s") == 30
     assert client.submit(shop.make_label, "tea").wait(timeout="90s") == "tea"
+    assert client.submit(shop.find_environment).wait(timeout="90s") == sys.prefix
     assert "Traceback" not in local_cluster.log()
 
 

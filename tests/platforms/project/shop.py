@@ -1,6 +1,7 @@
 """An application with each kind of function."""
 
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -18,6 +19,11 @@ def deposit(context: HookContext, cents: int) -> int:
 @job("labels")
 def make_label(job: JobContext, item: str) -> str:
     return subprocess.check_output(["echo", item], text=True).strip()
+
+
+@job("labels")
+def find_environment(job: JobContext) -> str:
+    return sys.prefix
 
 
 @job("labels", max_attempts=1)

@@ -78,6 +78,7 @@ def imitate_macos(project: str, slept_file: str) -> None:
     machine has been asleep, so raising that number closes the lid and opens it again.
     """
     _replace_for_own_code(sys, {"platform": "darwin"})
+    sys.orig_argv[0] = os.path.realpath(sys.executable)  # as in a framework build
     for module, names in MACOS_LACKS.items():
         _replace_for_own_code(module, dict.fromkeys(names.split()))
     _remove_kernel_interfaces()

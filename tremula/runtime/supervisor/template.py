@@ -11,6 +11,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import cache
@@ -185,15 +186,16 @@ class Template(trio.abc.AsyncResource):
     def fork(self, keepers_end: socket.socket, runners_end: socket.socket, board: int) -> ExitStack:
         """Request a child, and return the two sockets, to close once the template confirms them.
 
-        macOS shuts down a socket that its sender closes before it has been received. If the request
-        fails, they are closed at once, which the other ends see.
+        macOS shuts down a socket that its sender closes before it has been received. Elsewhere they
+        are closed at once, to save descriptors. So they are if the request fails, which the other
+        ends then see.
         """
         in_transit = ExitStack()
         descriptors = [in_transit.enter_context(end).fileno() for end in (keepers_end, runners_end)]
-        try:
+        with in_transit, suppress(OSError):
             socket.send_fds(self._socket, [self._fork_request], [*descriptors, board])
-        except OSError:
-            in_transit.close()
+            if sys.platform == "darwin":
+                return in_transit.pop_all()
         return in_transit
 
     async def close_at_exit(self, in_transit: ExitStack) -> None:
