@@ -93,13 +93,14 @@ async def test_a_loss_cancels_the_block(cause: str) -> None:
 
 
 @pytest.mark.idle_clock
+@pytest.mark.idle_clock
 async def test_a_waiter_that_could_not_renew_queues_again() -> None:
     """An outage costs it only its place."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         first = await client.lock("x", ttl="1h").acquire()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(client.lock("x", ttl="500ms").acquire)
-            await until(lambda: stored(cluster) == 2)
+            await until(lambda: stored(cluster) == len(client.open_leases) == 2)
             cluster.node.leader = None
             await until(lambda: len(client.open_leases) == 1)
             cluster.node.leader = "a"
