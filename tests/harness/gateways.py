@@ -60,4 +60,4 @@ def gateway_process(
                 exit_code = process.wait(TIMEOUT_S)
             finally:
                 process.kill()
-        assert exit_code == 0
+        assert exit_code == 0, f"the gateway has exited with {exit_code}"
