@@ -3,9 +3,8 @@
 `DefiniteError`: the request had no effect. `OutcomeUnknown`: it may have been applied. When in
 doubt, an error is `OutcomeUnknown`. Each class has a stable `kind`, which is its key in `REGISTRY`
 and its entry in docs/reference/errors.md. An exception carries fields and builds its message from
-them. Branch on `code` and the fields, never on the message.
-
-This module must not depend on sockets or trio.
+them. Branch on `code` and the fields, never on the message. This module must not depend on sockets
+or trio.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ from datetime import UTC, datetime
 from traceback import format_exception_only
 from typing import Any, ClassVar, cast
 
-from tremula.values.error_types import error_type_of
 from tremula.values.rejection import Rejection, split_hint
 from tremula.values.units import format_size
 
@@ -385,6 +383,8 @@ class JobFailed(DefiniteError):
     @property
     def error_type(self) -> str | None:
         """The class name of the exception that failed the job, or the step of a workflow's run."""
+        from tremula.values.error_types import error_type_of  # imports slow down short programs
+
         return error_type_of(self.error)
 
     def message(self) -> str:

@@ -418,7 +418,7 @@ class HookService:
         now_ms = self.port.monotonic_ms()
         # A snapshot replaces the connection, and may have moved partitions before `_on_applied`.
         is_early = now_ms < self._poll_due_ms and self.port.connection is self._polled_state
-        if is_early and self._has_current_handlers():
+        if is_early and self._may_read():
             return
         self._poll_due_ms = now_ms + self.limits.assignments_poll_ms
         self._needs_poll = False
@@ -444,14 +444,15 @@ class HookService:
         self._poll_groups()
         self._announce_change()
 
-    def _has_current_handlers(self) -> bool:
-        """Return whether the cluster's handlers and their settings are those that were loaded.
+    def _may_read(self) -> bool:
+        """Return False if reading must wait for changed handlers or settings to be loaded.
 
-        Reading must wait for a change to be loaded, or it would pass over events that only the new
-        handlers or settings select. Hot path.
+        It would otherwise pass over the events that only the new ones select. Hot path.
         """
         changes = registrations.change_count(self.port.connection)
-        return self._placed_for is not None and self._placed_for[0] == changes
+        if self._placed_for is not None and self._placed_for[0] == changes:
+            return True
+        return not any(lane.work.partitions for lane in self._lanes.by_name.values())
 
     def _poll_groups(self) -> None:
         """Put the lanes whose groups have changed on the agenda."""
@@ -587,7 +588,7 @@ class HookService:
         elif (
             self._needs_poll
             and not self._lanes.agenda.has_polled
-            and self._has_current_handlers()
+            and self._may_read()
             and self._reader.skip_unrelated()
         ):
             return  # the next poll is already pending, and nothing else matters
