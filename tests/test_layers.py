@@ -69,7 +69,7 @@ IO_MODULES = {
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
     "hooks/workers": "runner service survivors",
-    "tremula": "clocks lazy_imports pytest_plugin",
+    "tremula": "clocks defaults lazy_imports pytest_plugin",
     "tremula/records": "tuples",  # converts UUIDs
     "tremula/runtime/api": "context decorators",
     "tremula/runtime/loading": "saved_code worker_modules",
@@ -129,7 +129,7 @@ READS_ENVIRONMENT = (
     "tremula/runtime/compat/child_processes.py",  # passes it on to the children of a hook
     "tremula/testing/",
     "tremula/runtime/project.py",
-    "tremula/values/hazards.py",  # one of those settings, which every client obeys
+    "tremula/defaults.py",  # those settings, of which every client obeys `strict`
     "tremula/runtime/loading/saved_code.py",  # a descriptor from the parent process
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",

@@ -13,6 +13,8 @@ from hooks.configuration.parsers import (
     array,
     boolean,
     choice,
+    expected,
+    integer,
     path_string,
     string,
     strings,
@@ -24,10 +26,13 @@ from hooks.configuration.tables import TableReader, parser, setting
 from hooks.configuration.terms import Path
 from hooks.configuration.vetoes import VETOES, DeclaredVeto
 from hooks.outgoing.address_guard import networks
+from tremula.defaults import VERSIONS
 from tremula.events.catalogue import publish_problem
 from tremula.events.event import SYSTEM_TOPICS
 from tremula.events.topics import Pattern, compiled, is_reserved, split_patterns
+from tremula.limits.events import ASYNC_CONCURRENCY_MAX
 from tremula.runtime.project import SETTINGS, Isolation, Loop, Runtime
+from tremula.values.hazards import STRICT_VERSIONS
 
 SHELL_PROGRAM: Final = "sh"  # runs commands that have shell = true
 
@@ -57,6 +62,13 @@ def _entry_points(value: object, reader: TableReader) -> object:
     if not isinstance(value, list | tuple):
         raise ValueError("expected true, false or an array of names")
     return strings.parse(value, reader) or False
+
+
+@parser('boolean or "0.9"')
+def _strict(value: object, reader: TableReader) -> object:
+    if not isinstance(value, bool) and value not in STRICT_VERSIONS:
+        raise ValueError(expected('true, false or "0.9"', value))
+    return value
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,6 +143,12 @@ class HooksConfig:
         False,
         "Entry points of the group `tremula.hooks` to load: `true` for all, or their names.",
     )
+    defaults: str | None = setting(
+        choice(VERSIONS),
+        None,
+        'With "0.9", several of the next keys have their [recommended values](defaults.md) unless'
+        " you set them. By default it is `TREMULA_DEFAULTS`.",
+    )
     runtime: Runtime | None = setting(
         choice(get_args(Runtime)),
         None,
@@ -156,10 +174,23 @@ class HooksConfig:
         "Import the code once and fork the processes, instead of importing it in each. By default"
         " it is `TREMULA_PRELOAD`, and the plain default is `true`, except on macOS.",
     )
-    strict: bool | None = setting(
+    strict: bool | str | None = setting(
+        _strict,
+        None,
+        'Make [hazards](hazards.md) errors: all with "0.9", and those of version 0.8 with `true`.'
+        " By default it is `TREMULA_STRICT`, or else `false`.",
+    )
+    retry_after_cleanup: bool | None = setting(
         boolean,
         None,
-        "Make [hazards](hazards.md) errors. By default it is `TREMULA_STRICT`, or else `false`.",
+        "Let a workflow's run continue although it has cleaned up after an exception outside a"
+        " step. By default it is `TREMULA_RETRY_AFTER_CLEANUP`, or else `true`.",
+    )
+    async_concurrency: int | None = setting(
+        integer(1, ASYNC_CONCURRENCY_MAX),
+        None,
+        "How many async jobs and runs of a queue run at once. By default it is"
+        " `TREMULA_ASYNC_CONCURRENCY`, or else they have the same limit as sync jobs.",
     )
     required: bool = setting(
         boolean,

@@ -45,7 +45,7 @@ from tremula.runtime.api.context import Clients
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.loading.registry import Registry
 from tremula.runtime.loading.sources import CodeSources
-from tremula.runtime.project import to_variables
+from tremula.runtime.project import setting, to_variables
 from tremula.values.encoding import keep_tail
 from tremula.values.hazards import Hazard, log_once
 
@@ -315,7 +315,7 @@ class Generation:
                 clients,
                 port,
                 on_hazard=self._on_hazard,
-                is_strict=self.config.strict,
+                strict=setting("strict", to_variables(self.config.declarations)),
             )
             runners |= dict.fromkeys(_IN_HOST, inline)
         return runners

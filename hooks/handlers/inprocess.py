@@ -66,10 +66,10 @@ class InlineRunner(Runner):
         keys: Keys | None = None,
         *,
         on_hazard: OnHazard = log_once,
-        is_strict: bool | None = None,
+        strict: str | None = None,
     ) -> None:
         self._on_hazard = on_hazard
-        self._is_strict = is_strict
+        self._strict = strict
         self._keys = keys
         self._functions = registry.functions
         members = [each for group in registry.groups.values() for each in group]
@@ -156,7 +156,7 @@ class InlineRunner(Runner):
             if attempt.job_output is None
             else _InlineJobChannel(attempt.job_output, attempt.cancel_signal),
         )
-        context.usage.is_strict = self._is_strict
+        context.usage.is_strict = self._strict
         outcome = await _in_own_context(_call(function, context, attempt))
         if isinstance(outcome, Failed) and isinstance(outcome.cause, KeyboardInterrupt):
             raise outcome.cause  # this is the user's own process

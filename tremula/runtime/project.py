@@ -4,23 +4,29 @@ Each process reads them from its environment. A node copies them there from `[ho
 """
 
 import os
+import re
 from collections.abc import Mapping
 from typing import Any, Final, Literal, NamedTuple, get_args
 
-from tremula.values.hazards import STRICT_VARIABLE
+from tremula import defaults
+from tremula.limits.events import ASYNC_CONCURRENCY_MAX
+from tremula.values import hazards
 
 Runtime = Literal["declared", "guessed"]
 Loop = Literal["asyncio", "trio"]
 Isolation = Literal["process", "shared", "none"]
 
-SETTINGS: Final = {
-    "runtime": ("TREMULA_RUNTIME", get_args(Runtime)),
-    "loop": ("TREMULA_LOOP", get_args(Loop)),
-    "isolation": ("TREMULA_ISOLATION", get_args(Isolation)),
-    "preload": ("TREMULA_PRELOAD", ("true", "false")),
-    "strict": (STRICT_VARIABLE, ("true", "false")),
+SETTINGS: Final[Mapping[str, tuple[str, ...] | None]] = {
+    "defaults": defaults.VERSIONS,
+    "runtime": get_args(Runtime),
+    "loop": get_args(Loop),
+    "isolation": get_args(Isolation),
+    "preload": ("true", "false"),
+    "strict": ("true", "false", *hazards.STRICT_VERSIONS),
+    "retry_after_cleanup": ("true", "false"),
+    "async_concurrency": None,
 }
-"""The environment variable and the values of each key of `[hooks]`."""
+"""The values of each of these keys of `[hooks]`. None stands for the numbers of jobs."""
 
 BY_FUNCTION: Final = "declared by the function"
 BY_PROJECT: Final = "declared by the project"
@@ -36,19 +42,25 @@ class Decision(NamedTuple):
     warning: str | None = None  # says what to declare
 
 
-def setting(name: str) -> str | None:
-    """Return one of SETTINGS, or None if it is not set. Raises ValueError."""
-    variable, _ = SETTINGS[name]
-    value = os.environ.get(variable) or None
+def setting(name: str, environment: Mapping[str, str] = os.environ) -> str | None:
+    """Return one of SETTINGS, or None if neither it nor `defaults` is set. Raises ValueError."""
+    value = defaults.look_up(name, environment)
     if problem := validate(name, value):
-        raise ValueError(f'{variable}: {problem}, got "{value}"')
+        raise ValueError(f'{defaults.variable_of(name)}: {problem}, got "{value}"')
     return value
 
 
 def validate(name: str, value: object) -> str | None:
     """Return why a value is invalid for one of SETTINGS, or None."""
-    _, choices = SETTINGS[name]
-    if value is None or value in choices:
+    choices = SETTINGS[name]
+    if value is None:
+        return None
+    if choices is None:
+        is_valid = (
+            re.fullmatch("[0-9]{1,9}", str(value)) and 1 <= int(str(value)) <= ASYNC_CONCURRENCY_MAX
+        )
+        return None if is_valid else f"expected a number from 1 to {ASYNC_CONCURRENCY_MAX}"
+    if value in choices:
         return None
     return "expected " + " or ".join(f'"{each}"' for each in choices)
 
@@ -71,7 +83,5 @@ def guesses_preloading() -> bool:
 def to_variables(hooks: Mapping[str, object]) -> dict[str, str]:
     """Return the environment variables for the keys of a `[hooks]` table."""
     return {
-        variable: str(hooks[name]).lower()
-        for name, (variable, _) in SETTINGS.items()
-        if name in hooks
+        defaults.variable_of(name): str(hooks[name]).lower() for name in SETTINGS if name in hooks
     }

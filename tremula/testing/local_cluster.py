@@ -35,6 +35,7 @@ from typing import Any, ClassVar, Final, Self
 from tremula.client.api.jobs.work.starters import starters_of
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.connection.drivers.engine import now
+from tremula.defaults import variable_of
 from tremula.errors import Closed
 from tremula.jobs.definition import JobDispatcher, is_job
 from tremula.runtime.api.marks import MARK
@@ -45,11 +46,12 @@ from tremula.testing.functions import Runnable, as_runnable, is_django_task
 from tremula.testing.node_program import node_environment, separate_program
 from tremula.testing.orm_connections import closing_job_connections
 from tremula.testing.redirection import HOST, redirect_clients, with_variable
-from tremula.values.hazards import STRICT_VARIABLE
 
 START_TIMEOUT_S: Final = 120.0  # a busy CI machine may start many nodes concurrently
 STOP_TIMEOUT_S: Final = 15.0
 _POLL_S: Final = 0.02
+_ALSO_FOR_TESTS: Final = ("defaults", "strict", "retry_after_cleanup", "async_concurrency")
+"""The keys of the configuration that also apply to the functions which run in this process."""
 
 
 @dataclass
@@ -97,8 +99,8 @@ class LocalCluster:
             self._start_node(program, ports, [] if program else modules, config)
             self._wait_until(partial(_is_ready, ports["http"]), "the node")
             declared = _declarations(config)
-            if STRICT_VARIABLE in declared:  # also for the functions that run in this process
-                stack.enter_context(with_variable(STRICT_VARIABLE, declared[STRICT_VARIABLE]))
+            for variable in declared.keys() & map(variable_of, _ALSO_FOR_TESTS):
+                stack.enter_context(with_variable(variable, declared[variable]))
             self.client: BlockingClient = stack.enter_context(open_client())
             """A blocking client for the test."""
             if program and modules:

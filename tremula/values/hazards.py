@@ -8,12 +8,14 @@ docs/reference/hazards.md lists the kinds.
 from __future__ import annotations
 
 import logging
-import os
 from contextvars import ContextVar
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-STRICT_VARIABLE: Final = "TREMULA_STRICT"
+from tremula import defaults
+
+STRICT_VERSIONS: Final = ("0.9",)  # values of `strict` that also refuse the kinds below
+_KINDS_SINCE_0_9: Final = frozenset({"continued_after_cleanup"})
 _OFF: Final = ("", "false", "0", "no", "off")  # only nodes and workers refuse other spellings
 CURRENT_CONTEXT: Final[ContextVar[Any]] = ContextVar("hook", default=None)
 """The `HookContext` of the running hook or job, if any. Its class is in a higher layer."""
@@ -47,7 +49,7 @@ def report(kind: str, message: str, *, detail: str = "", only_warns: bool = Fals
         log_once(hazard)
     else:
         context._report_hazard(hazard)
-    if not only_warns and is_strict():
+    if not only_warns and is_strict(kind):
         error = HazardError(hazard.text)
         error.kind = kind
         raise error
@@ -62,12 +64,18 @@ def report_id_in_veto_rule() -> None:
     )
 
 
-def is_strict() -> bool:
-    """Whether `strict` is set for the running code."""
+def is_strict(kind: str = "") -> bool:
+    """Return whether `strict` makes a kind of hazard an error in the running code.
+
+    `strict = true` refuses only the kinds of 0.8, so that a program which has set it keeps working.
+    """
     context = CURRENT_CONTEXT.get()
-    if context is None or context.usage.is_strict is None:
-        return os.environ.get(STRICT_VARIABLE, "").lower() not in _OFF
-    return bool(context.usage.is_strict)
+    strict = None if context is None else context.usage.is_strict
+    if strict is None:
+        strict = defaults.look_up("strict") or ""
+    if kind in _KINDS_SINCE_0_9:
+        return strict in STRICT_VERSIONS
+    return strict.lower() not in _OFF
 
 
 def log_hazard(hazard: Hazard) -> None:

@@ -96,7 +96,7 @@ class Usage:
     changes: tuple[Any, ...] = ()  # the arguments of a hook on keys
     continues_reset = False
     function: object = None  # the user's function, for reports
-    is_strict: bool | None = None  # replaces the environment, where one process has several nodes
+    is_strict: str | None = None  # the setting `strict`, where one process has several nodes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

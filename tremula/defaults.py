@@ -1,0 +1,45 @@
+"""The project setting `defaults`, which selects the recommended value of several options at once.
+
+No other code looks at its version. Each option is also an environment variable, which wins. A node
+passes the keys of `[hooks]` to its processes as those variables.
+"""
+
+import os
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+VERSIONS: Final = ("0.9",)
+
+
+class Option(NamedTuple):
+    """An option that `defaults` selects."""
+
+    plain: str  # describes the value without `defaults`
+    recommended: str
+    meaning: str
+
+
+OPTIONS: Final = {
+    "runtime": Option("guessed", "declared", "How loops, processes and forks are chosen."),
+    "strict": Option("false", "0.9", "Which hazards are errors."),
+    "retry_after_cleanup": Option(
+        "true", "false", "Whether a run may continue after it has cleaned up for an exception."
+    ),
+    "async_concurrency": Option(
+        "concurrency", "100", "How many async jobs and runs of a queue run at once."
+    ),
+}
+
+
+def variable_of(name: str) -> str:
+    """Return the environment variable of a project setting."""
+    return f"TREMULA_{name.upper()}"
+
+
+def look_up(name: str, environment: Mapping[str, str] = os.environ) -> str | None:
+    """Return a setting's explicit value, or the one that `defaults` selects, or None."""
+    if explicit := environment.get(variable_of(name)):
+        return explicit
+    if name in OPTIONS and environment.get(variable_of("defaults")) in VERSIONS:
+        return OPTIONS[name].recommended
+    return None
