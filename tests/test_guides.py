@@ -194,6 +194,7 @@ def test_the_session_works(page: str, tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.setenv("TREMULA_DEFAULTS", "0.9")  # as all guides assume
     monkeypatch.setenv("TREMULA_TIMEOUT", f"{TIMEOUT_S:g}s")
     with running_node(tmp_path, save_files(page, tmp_path)) as endpoint, ExitStack() as workers:
         monkeypatch.setenv("TREMULA_ENDPOINTS", endpoint)

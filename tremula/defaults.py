@@ -6,6 +6,7 @@ passes the keys of `[hooks]` to its processes as those variables.
 
 import os
 from collections.abc import Mapping
+from functools import cache
 from typing import Final, NamedTuple
 
 VERSIONS: Final = ("0.9",)
@@ -26,20 +27,27 @@ OPTIONS: Final = {
         "true", "false", "Whether a run may continue after it has cleaned up for an exception."
     ),
     "async_concurrency": Option(
-        "concurrency", "100", "How many async jobs and runs of a queue run at once."
+        "as if sync", "100", "How many async jobs and runs of a queue run at once."
     ),
 }
 
 
+@cache
 def variable_of(name: str) -> str:
     """Return the environment variable of a project setting."""
     return f"TREMULA_{name.upper()}"
 
 
 def look_up(name: str, environment: Mapping[str, str] = os.environ) -> str | None:
-    """Return a setting's explicit value, or the one that `defaults` selects, or None."""
+    """Return a setting's explicit value, or the one that `defaults` selects, or None.
+
+    Raises ValueError for an unknown version, which would otherwise silently select nothing.
+    """
     if explicit := environment.get(variable_of(name)):
         return explicit
-    if name in OPTIONS and environment.get(variable_of("defaults")) in VERSIONS:
-        return OPTIONS[name].recommended
-    return None
+    version = environment.get(variable_of("defaults"))
+    if not version or name not in OPTIONS:
+        return None
+    if version not in VERSIONS:
+        raise ValueError(f'{variable_of("defaults")}: expected "{VERSIONS[-1]}", got "{version}"')
+    return OPTIONS[name].recommended

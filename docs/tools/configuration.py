@@ -27,8 +27,8 @@ A node reads one TOML file. `cluster config check FILE` reports all of its probl
   without quotes, and other values as TOML. A key of a nested section is
   `TREMULA__HOOKS__WEBHOOKS__OPEN_NETWORKS`.
 - **`include = "hooks.toml"`**, before all sections, adds the sections of another file.
-- **`runtime`, `loop`, `isolation` and `preload`**, before all sections, are the defaults for
-  those keys in `[hooks]`.
+- **`defaults`, the options that it selects, `loop`, `isolation` and `preload`** may also stand
+  before all sections. The same keys in `[hooks]` win.
 - **Ranges** of handler keys are those under the default `[limits.hooks]`.
 - **A key that is not listed here** may be an [older form](older-forms.md).
 """

@@ -120,6 +120,7 @@ nav:
           - reference/django.md
           - reference/celery.md
           - reference/workflows.md
+          - reference/defaults.md
           - reference/hazards.md
           - reference/values.md
       - Rules for clients:

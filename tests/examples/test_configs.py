@@ -64,7 +64,7 @@ def prepare(cluster: RealCluster, name: str) -> Path:
         )
     node = cluster.nodes[name]
     node.settings = f'[hooks]\ndirectory = "{folder}"\nrequired = true\n'
-    node.settings += 'runtime = "declared"\nstrict = true\n'
+    node.settings += 'defaults = "0.9"\n'
     node.environment = {"TREMULA_EXAMPLES": str(output)}
     return output
 

@@ -4,8 +4,7 @@ Each process reads them from its environment. A node copies them there from `[ho
 """
 
 import os
-import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal, NamedTuple, get_args
 
 from tremula import defaults
@@ -16,7 +15,7 @@ Runtime = Literal["declared", "guessed"]
 Loop = Literal["asyncio", "trio"]
 Isolation = Literal["process", "shared", "none"]
 
-SETTINGS: Final[Mapping[str, tuple[str, ...] | None]] = {
+SETTINGS: Final[Mapping[str, Collection[str]]] = {
     "defaults": defaults.VERSIONS,
     "runtime": get_args(Runtime),
     "loop": get_args(Loop),
@@ -24,9 +23,9 @@ SETTINGS: Final[Mapping[str, tuple[str, ...] | None]] = {
     "preload": ("true", "false"),
     "strict": ("true", "false", *hazards.STRICT_VERSIONS),
     "retry_after_cleanup": ("true", "false"),
-    "async_concurrency": None,
+    "async_concurrency": frozenset(map(str, range(1, ASYNC_CONCURRENCY_MAX + 1))),
 }
-"""The values of each of these keys of `[hooks]`. None stands for the numbers of jobs."""
+"""The values of each of these keys of `[hooks]`."""
 
 BY_FUNCTION: Final = "declared by the function"
 BY_PROJECT: Final = "declared by the project"
@@ -53,15 +52,10 @@ def setting(name: str, environment: Mapping[str, str] = os.environ) -> str | Non
 def validate(name: str, value: object) -> str | None:
     """Return why a value is invalid for one of SETTINGS, or None."""
     choices = SETTINGS[name]
-    if value is None:
+    if value is None or value in choices:
         return None
-    if choices is None:
-        is_valid = (
-            re.fullmatch("[0-9]{1,9}", str(value)) and 1 <= int(str(value)) <= ASYNC_CONCURRENCY_MAX
-        )
-        return None if is_valid else f"expected a number from 1 to {ASYNC_CONCURRENCY_MAX}"
-    if value in choices:
-        return None
+    if name == "async_concurrency":
+        return f"expected a number from 1 to {ASYNC_CONCURRENCY_MAX}"
     return "expected " + " or ".join(f'"{each}"' for each in choices)
 
 

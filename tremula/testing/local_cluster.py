@@ -35,7 +35,7 @@ from typing import Any, ClassVar, Final, Self
 from tremula.client.api.jobs.work.starters import starters_of
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.connection.drivers.engine import now
-from tremula.defaults import variable_of
+from tremula.defaults import OPTIONS, variable_of
 from tremula.errors import Closed
 from tremula.jobs.definition import JobDispatcher, is_job
 from tremula.runtime.api.marks import MARK
@@ -50,8 +50,6 @@ from tremula.testing.redirection import HOST, redirect_clients, with_variable
 START_TIMEOUT_S: Final = 120.0  # a busy CI machine may start many nodes concurrently
 STOP_TIMEOUT_S: Final = 15.0
 _POLL_S: Final = 0.02
-_ALSO_FOR_TESTS: Final = ("defaults", "strict", "retry_after_cleanup", "async_concurrency")
-"""The keys of the configuration that also apply to the functions which run in this process."""
 
 
 @dataclass
@@ -99,7 +97,7 @@ class LocalCluster:
             self._start_node(program, ports, [] if program else modules, config)
             self._wait_until(partial(_is_ready, ports["http"]), "the node")
             declared = _declarations(config)
-            for variable in declared.keys() & map(variable_of, _ALSO_FOR_TESTS):
+            for variable in _for_this_process(declared):
                 stack.enter_context(with_variable(variable, declared[variable]))
             self.client: BlockingClient = stack.enter_context(open_client())
             """A blocking client for the test."""
@@ -292,6 +290,17 @@ def _declarations(config: str) -> dict[str, str]:
     except tomllib.TOMLDecodeError:  # the node also reads TOML 1.1, and tomllib may not
         return {}
     return to_variables({**table, **table.get("hooks", {})})
+
+
+def _for_this_process(declared: dict[str, str]) -> set[str]:
+    """Return the variables that also apply to the functions which run in the test's process.
+
+    `runtime` does only beside `defaults`, which it overrides. Released tests expect no more.
+    """
+    names = {"defaults", *OPTIONS}
+    if variable_of("defaults") not in declared:
+        names.remove("runtime")
+    return declared.keys() & map(variable_of, names)
 
 
 def _reserve_ports(stack: ExitStack, *names: str) -> dict[str, int]:
