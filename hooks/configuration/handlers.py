@@ -64,7 +64,7 @@ def parse_handler(
     if after := values.get("after"):
         values["after"] = tuple(name.removeprefix(IN_WORKER) for name in after)
         values["after_workers"] = tuple(name for name in values["after"] if name not in after)
-    handler = HandlerDefinition(**values)
+    handler = HandlerDefinition(**values, has_own_concurrency="concurrency" in table)
     if handler.overlap and not handler.hands_over_keys:
         reader.problem("overlap", _NO_OVERLAP)
         return None, reader.problems

@@ -37,6 +37,7 @@ from hooks.handlers.host_code import HostCode
 from hooks.handlers.inprocess import InlineRunner
 from hooks.handlers.requirements import missing_requirement
 from hooks.handlers.shell import ShellRunner
+from hooks.jobs.async_limits import with_async_limits
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.ports import ClientFactory, ClusterPort, Spawn
 from hooks.processes.watchdog import Watchdog
@@ -45,7 +46,8 @@ from tremula.runtime.api.context import Clients
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.loading.registry import Registry
 from tremula.runtime.loading.sources import CodeSources
-from tremula.runtime.project import setting, to_variables
+from tremula.runtime.project import current_variables, setting, to_variables
+from tremula.runtime.tasks.callables import is_async
 from tremula.values.encoding import keep_tail
 from tremula.values.hazards import Hazard, log_once
 
@@ -223,12 +225,28 @@ class Generation:
             assembly = assemble(self.config, found, tables, unread, limits)
             if fatal := assembly.fatal or self._new_problems(assembly.problems):
                 raise HooksRefused([as_problem(problem) for problem in fatal])
-            handlers, self.problems = assembly.handlers, assembly.problems
+            handlers = self._with_async_limits(assembly.handlers)
+            self.problems = assembly.problems
             self.schedules = assembly.schedules
             if not self.problems:
                 self.queues = sorted({each.queue for each in handlers if each.queue})
         self._log_problems(handlers)
         return handlers
+
+    def _with_async_limits(
+        self, handlers: tuple[HandlerDefinition, ...]
+    ) -> tuple[HandlerDefinition, ...]:
+        variables = current_variables() | to_variables(self.config.declarations)
+        async_ids: set[str | None] = set()
+        if self.host is not None and self.host.code.template is not None:
+            variables = self.host.code.variables
+            async_ids = {name for _, name in self.host.code.template.async_routes}
+        elif self._registry is not None:
+            async_ids = {name for name, each in self._registry.functions.items() if is_async(each)}
+        try:
+            return with_async_limits(handlers, async_ids, variables, self._env.limits)
+        except ValueError as error:
+            raise HostNotStarted(str(error)) from None
 
     def _check_start_up(self) -> None:
         """Refuse a reload in which a start-up callback fails, unless it was failing before."""

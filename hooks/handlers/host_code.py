@@ -46,6 +46,7 @@ class HostCode:
     problems: Sequence[LoadProblem] = ()  # code that failed to load; the rest still runs
     files: Sequence[str] = ()  # files whose changes may affect the loaded handlers
     is_declared: bool = False  # whether its runtime is "declared"
+    variables: dict[str, str] = field(default_factory=dict)  # its settings, after the import
     template: Template | None = None
 
     def plan_of(self, function_id: str | None) -> FunctionPlan | None:
@@ -100,7 +101,7 @@ class HostCode:
         template.start_s_max = self.limits.host_start_ms_max / 1000
         await template.load()
         template.keep_code()  # only a reload may change it
-        problems, files, self.is_declared = template.details
+        problems, files, self.is_declared, self.variables = template.details
         self.template = template
         self.files = list(files)
         self.functions = [RegisteredFunction(*each) for each in template.hooks.values()]

@@ -31,7 +31,13 @@ from tremula.runtime.loading.decisions import (
 )
 from tremula.runtime.loading.program import Handler, handlers_of_group
 from tremula.runtime.loading.sources import CodeSources, load_code
-from tremula.runtime.project import BY_FUNCTION, BY_PROJECT, Decision, is_declared
+from tremula.runtime.project import (
+    BY_FUNCTION,
+    BY_PROJECT,
+    Decision,
+    current_variables,
+    is_declared,
+)
 from tremula.runtime.runner.loops import TRIO
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.template_main import Role, given_role
@@ -103,7 +109,7 @@ class _NodeSite(Site):
             name: _on_node(jobs[name], decided, self._limits.job_processes_max)
             for name, decided in decide_isolation(jobs, hooks).items()
         }
-        self.details = code.problems, code.files, is_declared()
+        self.details = code.problems, code.files, is_declared(), current_variables()
         called = [*functions.values(), *(callback for _, callback in CALLBACKS)]
         if bound := bound_to_main_thread(called):
             self._needs_trio_in_main_thread = True

@@ -5,7 +5,7 @@ A node claims jobs and renews their leases with `Work`, the same loop that exter
 name, and passes both to `JobAttempts`.
 
 The queue gets as many slots as the total concurrency of its handlers, up to a limit. A job keeps
-its slot until its outcome is committed.
+its slot until its outcome is committed. `async_concurrency` may allow more async jobs than that.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,6 +20,7 @@ from hooks.jobs.attempts import JobAttempts
 from hooks.ports import ClusterPort
 from pubsub.group_state import job_tables as tables
 from tremula.client.api.jobs.handle import UNSETTLED_ERROR, Job
+from tremula.client.api.jobs.work.async_slots import AsyncLimit
 from tremula.client.api.jobs.work.attempt import LOST, ClaimedAttempt
 from tremula.client.api.jobs.work.worker import Work
 from tremula.errors import Fenced, TremulaError
@@ -105,8 +106,9 @@ class NodeExecutor:
         times a shutdown.
         """
         jobs = self._port.jobs(self.queue, self._slots)
-        jobs.define({name: _policy_of(each) for name, each in self._routes.by_name.items()})
         self._work = Work(jobs, self, grace_s=inf, drain_s=inf, logs_stops=False)
+        policies = {name: _policy_of(each) for name, each in self._routes.by_name.items()}
+        self._work.define(policies, async_limit=_async_limit_of(self._routes.by_name))
         try:
             await self._work.run(self._retired, [self._watch_state])
         except TremulaError as error:
@@ -133,6 +135,10 @@ class NodeExecutor:
     def policy_of(self, job: Job) -> Policy:
         """Set no limit in `Work`. The limiters enforce `concurrency`, also across reloads."""
         return _UNLIMITED
+
+    def needs_process(self, job: Job) -> bool:
+        """The node's pool limits its processes itself."""
+        return False
 
     def start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
         attempt.margin_s = max(attempt.margin_s, LEASE_MARGIN_S)
@@ -170,8 +176,16 @@ def _routes_of(
     return Routes(by_name.items())
 
 
+def _async_limit_of(handlers: Mapping[str | None, HandlerDefinition]) -> AsyncLimit | None:
+    jobs_max = max(each.async_concurrency or 0 for each in handlers.values())
+    is_async = {name: each.async_concurrency is not None for name, each in handlers.items()}
+    return AsyncLimit(jobs_max, is_async) if jobs_max else None
+
+
 def _policy_of(handler: HandlerDefinition) -> Policy:
     concurrency = handler.concurrency if handler.concurrency < PREFETCHED_FROM else None
+    if handler.async_concurrency is not None and handler.has_own_concurrency:
+        concurrency = handler.concurrency
     return Policy(
         concurrency=concurrency, defaults=handler.job_defaults, schedules=handler.job_schedules
     )

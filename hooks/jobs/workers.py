@@ -17,6 +17,7 @@ import trio
 from hooks.attempts.history import History
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.jobs.async_limits import attempts_max
 from hooks.jobs.attempts import JobAttempts
 from hooks.jobs.executor import NodeExecutor
 from hooks.limits import HookLimits
@@ -87,10 +88,8 @@ class Workers:
         for queue, queue_handlers in wanted.items():
             if self._wanted.get(queue) != queue_handlers:
                 for each in queue_handlers:
-                    free = self._limiters.setdefault(
-                        each.name, trio.CapacityLimiter(each.concurrency)
-                    )
-                    free.total_tokens = each.concurrency
+                    free = self._limiters.setdefault(each.name, trio.CapacityLimiter(1))
+                    free.total_tokens = attempts_max(each)
                 executor = NodeExecutor(
                     self._port,
                     self._attempts,

@@ -276,20 +276,23 @@ class LeasedJobs(LeasedEvents[W]):
         self.is_idle = False  # the application is not asking for another job
         self.suspect: int | None = None  # the job beside which no other may be leased
         self.concurrency = concurrency
+        self.extra_leases = 0  # for async jobs, which need no slot
         self._average_s = inf  # average run time of a job
 
     @property
     def should_fetch(self) -> bool:
         """Whether to fetch: a slot is empty, or half of the prefetched jobs are used up."""
-        has_slot = self.in_flight < self.concurrency or self.in_flight * 2 <= self.events_max
+        counted = self.in_flight - self.extra_leases
+        has_slot = counted < self.concurrency or counted * 2 <= self.events_max
         return has_slot and not self.is_idle and self.suspect is None
 
     def fetch_size(self, now: float) -> int:
         """Return how many jobs to fetch now."""
         ahead = QUICK_S / self._average_s * self.concurrency
         self.events_max = self.concurrency + int(min(ahead, JOBS_AHEAD_MAX))
-        self._fetched_at = None
-        return min(super().fetch_size(now), FETCH_EVENTS_MAX)
+        self.expedite()
+        wanted = self.events_max + self.extra_leases - self.in_flight
+        return min(max(1, wanted), FETCH_EVENTS_MAX)
 
     def tokens(self) -> dict[int, int]:
         """Return the token of each job that is in flight or has an unsent verdict. Thread-safe."""

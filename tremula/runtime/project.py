@@ -74,6 +74,12 @@ def guesses_preloading() -> bool:
     return not is_declared() and setting("preload") is None
 
 
+def current_variables() -> dict[str, str]:
+    """Return this process's variables for SETTINGS, which the user's modules may have set."""
+    names = map(defaults.variable_of, SETTINGS)
+    return {name: os.environ[name] for name in names if name in os.environ}
+
+
 def to_variables(hooks: Mapping[str, object]) -> dict[str, str]:
     """Return the environment variables for the keys of a `[hooks]` table."""
     return {

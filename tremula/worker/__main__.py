@@ -9,6 +9,7 @@ from argparse import ArgumentParser
 from functools import cache, partial
 from math import inf
 
+from tremula.client.api.jobs.options import DefaultConcurrency
 from tremula.client.connection.environment import (
     ConnectionSettings,
     load_endpoints,
@@ -49,7 +50,7 @@ def main() -> None:
         identity=(sorted(options.modules), sorted(options.queue)),
     )
     settings = WorkerSettings(
-        concurrency=options.concurrency or core_count(),
+        concurrency=options.concurrency or DefaultConcurrency(core_count()),
         grace_s=options.grace,
         drain_s=options.drain,
         **process_options(vars(options)),
@@ -78,7 +79,8 @@ def _parser() -> ArgumentParser:
         "--concurrency",
         type=argument(positive),
         metavar="N",
-        help="Concurrent jobs per queue. Default: the number of cores.",
+        help="Concurrent jobs per queue. Default: the number of cores."
+        " TREMULA_ASYNC_CONCURRENCY sets another limit for async jobs.",
     )
     add(
         "--grace",

@@ -14,20 +14,22 @@ from functools import partial
 import trio
 
 from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.work.async_slots import async_concurrency
 from tremula.client.api.jobs.work.attempt import LOST, TIMEOUT, ClaimedAttempt
 from tremula.events.ancestry import ancestors_of
 from tremula.jobs.definition import Policy
-from tremula.jobs.states import MAX_ATTEMPTS_HEADER
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import AttemptRequest, RouteKey
 from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
+from tremula.runtime.supervisor.child import Child
 from tremula.runtime.supervisor.job_pool import RESTART_DELAY_MS, JobPool
 from tremula.runtime.supervisor.settings import WorkerSettings
 from tremula.runtime.supervisor.template import Route, Template
 from tremula.values.hazards import Hazard
+from tremula.worker.program import CodeDetails
 
 
 class _JobCall(SupervisedCall):
@@ -38,7 +40,6 @@ class _JobCall(SupervisedCall):
     ) -> None:
         job = attempt.job
         event = job.delivery.event
-        max_attempts = event.headers.get(MAX_ATTEMPTS_HEADER, str(attempt.policy.max_attempts))
         request = AttemptRequest(
             route=route,
             handler=event.topic,
@@ -48,7 +49,7 @@ class _JobCall(SupervisedCall):
             cluster=(job.cluster_id, ancestors_of(job.cluster_id)),
             timeout_ms=None,
             queue=job.queue,
-            runs_once=max_attempts == "1",
+            runs_once=attempt.runs_once,
         )
         super().__init__(request, on_end)
         self.job_id = job.id
@@ -78,9 +79,20 @@ class _JobCall(SupervisedCall):
 class WorkerPool(JobPool):
     """Also keeps a process that starts runs for `@workflow(on=...)`, which calls user code."""
 
+    def __init__(self, settings: WorkerSettings, nursery: trio.Nursery) -> None:
+        super().__init__(settings, nursery)
+        self.async_concurrency: int | None = None  # of the current code
+        self._concurrency = settings.concurrency
+
+    def use(self, template: Template, first: Child | None = None) -> None:
+        super().use(template, first)
+        variables = CodeDetails(*template.details).variables
+        self.async_concurrency = async_concurrency(self._concurrency, variables)
+        self.has_async_limit = self.async_concurrency is not None
+
     async def switch_to(self, template: Template) -> None:
         await super().switch_to(template)
-        if template.details:  # a workflow has `on`
+        if CodeDetails(*template.details).has_starters:
             self._nursery.start_soon(self._run_starters, template)
 
     def kill_jobs_of(self, queue: str) -> None:
@@ -108,6 +120,12 @@ class ProcessExecutor:
     def policy_of(self, job: Job) -> Policy | None:
         route = self._route_of(job)
         return None if route is None else route.policy
+
+    def needs_process(self, job: Job) -> bool:
+        route = self._route_of(job)
+        if route is None or not route.is_async:  # a reload has just changed it
+            return True
+        return self._pool.is_suspect(job.id) or self._settings.max_jobs == 1
 
     def start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
         route = self._route_of(attempt.job)

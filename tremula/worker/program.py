@@ -1,6 +1,6 @@
 """The code that a worker runs, and how its processes load it."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from tremula.client.connection.environment import ConnectionSettings
@@ -14,3 +14,10 @@ class WorkerProgram(NamedTuple):
     load: Callable[[], Sequence[Handler]]  # imports the code; the supervisor never calls it
     connection_of: Callable[[Any], ConnectionSettings]  # by queue, or None for the hooks
     identity: Sequence[object]  # the arguments that select its functions, and outlast a deploy
+
+
+class CodeDetails(NamedTuple):
+    """What the process that has imported the code reports to the supervisor."""
+
+    has_starters: bool  # a workflow has `on`
+    variables: Mapping[str, str]  # the project's settings, which its modules may have set

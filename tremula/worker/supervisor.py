@@ -25,9 +25,9 @@ import trio
 from tremula.client import open_trio_client
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.client.api.jobs.registration import Deployment
+from tremula.client.api.jobs.work.async_slots import AsyncLimit
 from tremula.client.api.jobs.work.worker import Work
 from tremula.errors import TremulaError
-from tremula.jobs.definition import Policy
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.decisions import preloading
 from tremula.runtime.loading.plans import describe_plans
@@ -77,11 +77,6 @@ async def _warn_of_slow_load(scope: trio.CancelScope) -> None:
     with scope:
         await trio.sleep(SLOW_LOAD_S)
         log.warning("still waiting for the import of the code, an @on_startup function or a node")
-
-
-def _policies(template: Template, queue: str) -> dict[str | None, Policy]:
-    routes = template.routes[queue].by_name if queue in template.routes else {}
-    return {name: route.policy for name, route in routes.items()}
 
 
 class _Supervisor:
@@ -221,12 +216,14 @@ class _Supervisor:
         for text in template.warnings:
             log.warning("%s", text)
         for queue, worker in self._workers.items():
-            worker.define(_policies(template, queue), self._deployment(template))
+            self._define(worker, queue, template)
         for queue in template.routes.keys() - self._workers.keys():
             await self._hooks.wait_started()
             await working.start(self._work, queue, template)
         if queues := ", ".join(template.routes):
             log.info("running up to %d jobs in each of: %s", self._settings.concurrency, queues)
+            if jobs_max := self._pool.async_concurrency:
+                log.info("async jobs and runs have their own limit of %d in each queue", jobs_max)
 
     async def _work(
         self, queue: str, template: Template, task_status: trio.TaskStatus[None]
@@ -237,7 +234,7 @@ class _Supervisor:
             jobs = Jobs(client, queue, concurrency=settings.concurrency)
             executor = ProcessExecutor(self._pool, settings)
             worker = Work(jobs, executor, grace_s=settings.grace_s, drain_s=settings.drain_s)
-            worker.define(_policies(template, queue), self._deployment(template))
+            self._define(worker, queue, template)
             self._workers[queue] = worker
             task_status.started()
             try:
@@ -246,6 +243,15 @@ class _Supervisor:
                 log.error("the worker stops, because it cannot work on %s: %s", queue, error)
                 self._pool.kill_jobs_of(queue)
                 self._fail(error)
+
+    def _define(self, worker: Work, queue: str, template: Template) -> None:
+        routes = template.routes[queue].by_name if queue in template.routes else {}
+        policies = {name: route.policy for name, route in routes.items()}
+        async_limit = None
+        if jobs_max := self._pool.async_concurrency:
+            is_async = {name: route.is_async for name, route in routes.items()}
+            async_limit = AsyncLimit(jobs_max, is_async)
+        worker.define(policies, self._deployment(template), async_limit)
 
     def _deployment(self, template: Template) -> Deployment:
         name = blake2b(repr(self._program.identity).encode(), digest_size=8).hexdigest()

@@ -24,12 +24,13 @@ from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.decisions import DEFAULT_ISOLATION, declared_isolation
 from tremula.runtime.loading.program import Handler, WorkerError
 from tremula.runtime.loading.routes import checked_definition
+from tremula.runtime.project import current_variables
 from tremula.runtime.runner.loops import TRIO
 from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.template_main import given_role
 from tremula.runtime.tasks.tracing import Span
-from tremula.worker.program import WorkerProgram
+from tremula.worker.program import CodeDetails, WorkerProgram
 
 
 def take_role(program: WorkerProgram) -> None:
@@ -56,7 +57,7 @@ def _with_isolation(handlers: Sequence[Handler]) -> list[Handler]:
 
 
 class _WorkerSite(Site):
-    """Its `details` tell the supervisor whether the code has any starters."""
+    """Its `details` are a `CodeDetails`."""
 
     fails_late_jobs = True
 
@@ -67,7 +68,8 @@ class _WorkerSite(Site):
 
     def load(self) -> Sequence[Handler]:
         handlers = _with_isolation(self._program.load())
-        self.details = bool(starters_of(each.function for each in handlers))
+        has_starters = bool(starters_of(each.function for each in handlers))
+        self.details = CodeDetails(has_starters, current_variables())
         return handlers
 
     def clients(self, queue: str | None) -> WorkerClients:

@@ -24,6 +24,7 @@ from hooks.jobs import commands
 from tremula.client.api.jobs.handle import Job
 from tremula.client.api.jobs.work.attempt import MARGIN_S
 from tremula.errors import Rejected
+from tremula.jobs.definition import JobDispatcher
 from tremula.limits.events import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
 from tremula.runtime.api.exceptions import Snooze
 from tremula.runtime.processes.process_tree import GRACE_S, describe_status
@@ -62,7 +63,8 @@ async def _work(
             if error.code != "unknown_queue":
                 raise
         cli.out.note(f"waiting for jobs in {queue}")
-        run = partial(_run, cli, command)
+        # Each command is a process, so `async_concurrency` must not apply.
+        run = JobDispatcher(partial(_run, cli, command), policies={})
         with exporting(os.environ, {"tremula.process": "worker"}, cli.out.note):
             await client.work(queue, run, concurrency=concurrency, worker=worker, grace=grace)
 

@@ -411,7 +411,7 @@ def defaults() -> dict[str, object]:
     found = {field.name: field.default for each in classes for field in fields(each)}
     del found["settings"], found["defined_in"], found["has_namesake"], found["runs_on"]
     del found["key_prefixes"], found["after_workers"], found["job_defaults"], found["job_schedules"]
-    del found["functions"]
+    del found["functions"], found["has_own_concurrency"], found["async_concurrency"]
     return found
 
 

@@ -42,6 +42,7 @@ class JobPool(Pool):
         super().__init__(limits, nursery, observer)
         self.child_class = QueueingChild if limits.saves_processes else Child
         self.fallback: Pool | None = None  # takes the jobs for which no process starts
+        self.has_async_limit = False  # there may be far more async jobs than processes
         self._named: dict[str, Child] = {}  # by placement
 
     def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
@@ -62,16 +63,24 @@ class JobPool(Pool):
         An async job prefers an idle process, then a new one up to `shared_max`, then the least
         busy. A sync job prefers to queue behind quick jobs of its function, then an idle process,
         then a new one.
+
+        With a limit for async jobs, they take no further idle process once they have `shared_max`.
+        Sync jobs would replace each, until every job had its own. An async job with one attempt is
+        then placed like a sync one, because a neighbour's crash would make it run twice.
         """
         if self.template is None:
             return None
         is_async = call.request.route in self.template.async_routes
+        if self.has_async_limit and call.request.runs_once:
+            is_async = False
         placement = self._placement_within_limits(call, is_async)
         if placement is None:
             return None
         if placement != PROCESS:
             return self._choose_named(placement)
-        if is_async:
+        if is_async and self.has_async_limit:
+            child = self._find_least_busy() or self._find_idle() or self._grow(self._general)
+        elif is_async:
             child = self._find_idle() or self._find_least_busy() or self._grow(self._general)
         else:
             child = self._find_queue(call) or self._find_idle() or self._grow(self._general)
@@ -121,6 +130,8 @@ class JobPool(Pool):
         shared = [each for each in unnamed if each.is_shared and each.takes_calls]
         if len(shared) < self._limits.shared_max:
             return None
+        if self.has_async_limit:  # a blocked loop would collect its share of all further jobs
+            shared = [each for each in shared if not _is_loop_busy(each)] or shared
         return min(shared, key=lambda each: len(each.calls))
 
     def _find_queue(self, call: SupervisedCall) -> Child | None:
@@ -159,3 +170,7 @@ class JobPool(Pool):
             for call in waiting:
                 self._repeat(call, Fate.NOT_STARTED)
         return has_more
+
+
+def _is_loop_busy(child: Child) -> bool:
+    return child.loop_step("asyncio") is not None or child.loop_step("trio") is not None

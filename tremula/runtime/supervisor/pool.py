@@ -106,6 +106,10 @@ class Pool(ABC):
         call.is_stopped = True  # its process has just ended, so it must not be repeated
         call.is_overdue = False
 
+    def is_suspect(self, subject: Hashable) -> bool:
+        """Return whether the next attempt of a job or a handler is isolated."""
+        return subject in self._suspects
+
     async def close(self, *, is_last: bool = True) -> None:
         """Let all processes exit, and wait for them. `is_last` says that no others follow."""
         self._is_closing = True

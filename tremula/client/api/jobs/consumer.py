@@ -116,17 +116,24 @@ class Jobs:
         return job
 
     def define(
-        self, policies: Mapping[str | None, Policy], deployment: Deployment | None = None
+        self,
+        policies: Mapping[str | None, Policy],
+        deployment: Deployment | None = None,
+        *,
+        jobs_max: int = 0,
     ) -> None:
-        """Register the worker's functions by job name or pattern, instead of any earlier ones."""
+        """Register the worker's functions by job name or pattern, instead of any earlier ones.
+
+        `jobs_max` is the concurrency to which the worker may grow.
+        """
         registration = self._worker.registration
-        registration.set_functions(policies, self.concurrency, deployment)
+        registration.set_functions(policies, jobs_max or self.concurrency, deployment)
         if self.is_connected:  # its next fetch may be seconds away
             self._nursery.start_soon(registration.send_if_due)
 
-    def resize(self, concurrency: int) -> None:
-        """Change the concurrency."""
-        self._worker.resize(concurrency)
+    def resize(self, concurrency: int, *, extra_jobs: int = 0, extra_leases: int = 0) -> None:
+        """Change the concurrency. The extra numbers add to it, but not to the prefetching."""
+        self._worker.resize(concurrency, extra_jobs, extra_leases)
 
     async def flush(self) -> None:
         """Wait until the outcomes so far are committed."""

@@ -247,8 +247,9 @@ class _JobIntake(CompetingIntake):
         self._recall_waiting()
         super().invalidate()
 
-    def resize(self, concurrency: int) -> None:
-        self._jobs.concurrency = concurrency
+    def resize(self, slots: int, extra_leases: int) -> None:
+        self._jobs.concurrency = slots
+        self._jobs.extra_leases = extra_leases
         self._has_capacity.set()
 
     async def _adapt_prefetch(self) -> None:
@@ -440,12 +441,12 @@ class QueueMember(Consumer):
         if delivery in self.in_flight:
             self._cut_short[delivery] = deadline
 
-    def resize(self, concurrency: int) -> None:
-        self.concurrency = concurrency
+    def resize(self, slots: int, extra_jobs: int, extra_leases: int) -> None:
+        self.concurrency = slots + extra_jobs
         self.settled.set()
         self.settled = trio.Event()
         if isinstance(self._intake, _JobIntake):
-            self._intake.resize(concurrency)
+            self._intake.resize(slots, extra_leases)
 
     def settle_all(self, error: BaseException | None = None, *, is_done: bool) -> None:
         """Settle all unsettled jobs in flight; see `Job.end_nowait`."""

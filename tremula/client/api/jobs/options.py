@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypedDict
 
 from tremula.values.units import Duration
 
@@ -12,6 +12,13 @@ if TYPE_CHECKING:
 Function = Callable[..., Any]
 Functions = Function | Sequence[Function] | Mapping[str, Function]
 HookSource: TypeAlias = "Function | HookGroup | ModuleType"
+
+
+class DefaultConcurrency(int):
+    """A worker's concurrency that the user has not chosen, so it does not override `defaults`."""
+
+
+ONE_BY_DEFAULT: Final = DefaultConcurrency(1)
 
 
 class HookWorking(TypedDict, total=False):
@@ -27,7 +34,7 @@ class HookWorking(TypedDict, total=False):
 class Working(TypedDict, total=False):
     """Options of `work`."""
 
-    concurrency: int  # the number of concurrent jobs; default 1
+    concurrency: int  # concurrent jobs; default 1, unless `async_concurrency` applies
     worker: str | None  # a name for this process
     grace: Duration  # time to finish after a cancellation or shutdown; default "5s"
     callbacks: bool  # whether to run `@on_startup` and `@on_shutdown`; default True

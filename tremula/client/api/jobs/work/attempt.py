@@ -19,6 +19,7 @@ from tremula.client.api.jobs.handle import Job
 from tremula.errors import LimitExceeded, Malformed, Rejected
 from tremula.groups.lease import EventsLease
 from tremula.jobs.definition import Policy
+from tremula.jobs.states import MAX_ATTEMPTS_HEADER
 from tremula.runtime.api.context import JobChannel
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
@@ -78,6 +79,12 @@ class ClaimedAttempt:
     @property
     def timeout_ms(self) -> int | None:
         return self._own_timeout_ms or self.policy.timeout_ms
+
+    @property
+    def runs_once(self) -> bool:
+        """Whether its job has `max_attempts=1`."""
+        headers = self.job.delivery.event.headers
+        return headers.get(MAX_ATTEMPTS_HEADER, str(self.policy.max_attempts)) == "1"
 
     @property
     def deadline(self) -> float:
@@ -160,6 +167,9 @@ class Executor(Protocol):
 
         Each function has its own object, by which its `concurrency` is counted.
         """
+
+    def needs_process(self, job: Job) -> bool:
+        """Return whether a job of an async function would start in a process of its own."""
 
     def start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
         """Run an attempt. Call its `end` later, once, and only when its code no longer runs."""

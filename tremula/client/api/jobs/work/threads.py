@@ -92,6 +92,11 @@ class ThreadExecutor:
                 found[name or definition.name] = route.policy
         return found
 
+    @property
+    def is_async(self) -> dict[str | None, bool]:
+        """Whether each function is async, by the names that it gets."""
+        return {name: route.is_async for name, route in self._routes.by_name.items()}
+
     def _route_all(self, functions: Functions) -> Routes[_Route]:
         named: list[tuple[str | None, object]] = [(None, functions)]
         if isinstance(functions, Mapping) and functions:
@@ -120,6 +125,9 @@ class ThreadExecutor:
     def policy_of(self, job: Job) -> Policy | None:
         route = self._routes.find(job.name)
         return None if route is None else route.policy
+
+    def needs_process(self, job: Job) -> bool:
+        return False
 
     def start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
         attempt.begin()

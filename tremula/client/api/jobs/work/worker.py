@@ -7,7 +7,8 @@ and so keeps its key, until the executor reports that its code has ended.
 
 A *slot* is one unit of the worker's concurrency. An attempt whose code does not stop is *stuck*,
 and the worker adds a slot in its place. A *suspect* is a job that has lost a worker before; it runs
-alone, so that another crash cannot count against other jobs.
+alone, so that another crash cannot count against other jobs. With `async_concurrency`, most async
+jobs need no slot while they run (async_slots.py).
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ import trio
 
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.client.api.jobs.handle import Job, log
-from tremula.client.api.jobs.options import Functions, Working
+from tremula.client.api.jobs.options import ONE_BY_DEFAULT, Functions, Working
 from tremula.client.api.jobs.registration import Deployment
 from tremula.client.api.jobs.stop_signals import on_stop_signal
+from tremula.client.api.jobs.work.async_slots import AsyncLimit, AsyncSlots, async_concurrency
 from tremula.client.api.jobs.work.attempt import (
     CANCELLED,
     LOST,
@@ -46,6 +48,7 @@ from tremula.jobs.states import RESTART_NOTE, STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
+from tremula.runtime.project import current_variables
 
 __all__ = ["Stopped", "Work", "on_stop_signal", "work"]
 
@@ -76,6 +79,7 @@ class Work:
         self._jobs = jobs
         self._executor = executor
         self._concurrency = jobs.concurrency
+        self._async = AsyncSlots(jobs.concurrency)
         self._attempts: dict[ClaimedAttempt, None] = {}
         self._stuck: dict[ClaimedAttempt, None] = {}
         self._waiting: dict[ClaimedAttempt, trio.CancelScope] = {}  # claimed, but not started yet
@@ -91,9 +95,17 @@ class Work:
         """Whether the worker is a member of its queue and is not shutting down."""
         return self._jobs.is_connected and self._stopped_at is None
 
-    def define(self, policies: Mapping[str | None, Policy], deployment: Deployment | None) -> None:
+    def define(
+        self,
+        policies: Mapping[str | None, Policy],
+        deployment: Deployment | None = None,
+        async_limit: AsyncLimit | None = None,
+    ) -> None:
         """Register the options of the worker's functions with the cluster, by job name."""
-        self._jobs.define(policies, deployment)
+        self._async.set_limit(async_limit)
+        self._resize()
+        jobs_max = max(self._concurrency, self._async.jobs_max or 0)
+        self._jobs.define(self._async.limit_functions(policies), deployment, jobs_max=jobs_max)
 
     async def run(
         self, stop: trio.Event, tasks: Iterable[Callable[[], Awaitable[None]]] = ()
@@ -151,32 +163,48 @@ class Work:
         if self._must_run_alone(job) or self._must_wait(attempt):
             self._waiting[attempt] = trio.CancelScope()
             self._nursery.start_soon(self._start_in_turn, attempt, self._nursery)
+            self._async.stop_claiming_ahead()
+            self._resize()
         else:
             self._running[attempt.function_id] += 1
-            self._executor.start(attempt, self._nursery)
+            self._start(attempt, self._nursery)
         return True
 
+    def _start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
+        if self._async.applies_to(attempt.job.name):
+            self._async.start(attempt, keeps_slot=self._keeps_slot(attempt))
+            self._resize()
+        self._executor.start(attempt, nursery)
+
+    def _keeps_slot(self, attempt: ClaimedAttempt) -> bool:
+        """Return whether an async job needs a process, or could die of one crash of this worker."""
+        job = attempt.job
+        return attempt.runs_once or job.is_suspect or self._executor.needs_process(job)
+
     def _must_wait(self, attempt: ClaimedAttempt) -> bool:
-        limit = attempt.policy.concurrency
-        if limit is None:
+        if attempt.policy.concurrency is None and not self._async.applies_to(attempt.job.name):
             return False
-        return bool(self._waiting) or self._running[attempt.function_id] >= limit
+        return bool(self._waiting) or not self._is_within_limits(attempt)
+
+    def _is_within_limits(self, attempt: ClaimedAttempt) -> bool:
+        limit = attempt.policy.concurrency or inf
+        is_full = self._async.is_full(attempt.job.name)
+        return self._running[attempt.function_id] < limit and not is_full
 
     def _must_run_alone(self, job: Job) -> bool:
         return self._jobs.isolates_suspects and job.is_suspect
 
     async def _start_in_turn(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
-        """Wait for the function's `concurrency`. A suspect also waits until it is alone."""
-        limit = attempt.policy.concurrency or inf
+        """Wait for the limits of its function. A suspect also waits until it is alone."""
         with self._waiting[attempt]:
             if self._must_run_alone(attempt.job):
                 await self._wait_until(lambda: len(self._attempts) == 1 + len(self._stuck))
                 await self._jobs.flush()
-            await self._wait_until(lambda: self._running[attempt.function_id] < limit)
+            await self._wait_until(partial(self._is_within_limits, attempt))
         del self._waiting[attempt]
         self._running[attempt.function_id] += 1
         if attempt.stop_reason is None:
-            self._executor.start(attempt, nursery)
+            self._start(attempt, nursery)
         else:
             attempt.end(None)
 
@@ -201,8 +229,9 @@ class Work:
             self._settle(attempt, outcome)
         else:
             job.report_nowait(job.output.take_all())
-        if attempt in self._stuck:
-            del self._stuck[attempt]
+        has_freed_slot = self._async.end(attempt)
+        if attempt in self._stuck or not has_freed_slot:
+            self._stuck.pop(attempt, None)
             self._resize()
         elif self._stopped_at is None and not self._waiting:
             following = self._jobs.take_nowait()
@@ -269,11 +298,16 @@ class Work:
         log.error("%r is %s", attempt.job, STUCK_NOTE, extra={"job_id": attempt.job.id})
         attempt.report(f"{attempt.stop_reason}: {STUCK_NOTE}\n", None)
         self._stuck[attempt] = None
+        self._async.end(attempt)
         self._resize()
-        self._changed.set()
 
     def _resize(self) -> None:
-        self._jobs.resize(self._concurrency + min(len(self._stuck), STUCK_SLOTS_MAX))
+        self._jobs.resize(
+            self._async.usable_slots + min(len(self._stuck), STUCK_SLOTS_MAX),
+            extra_jobs=self._async.extra_jobs,
+            extra_leases=self._async.extra_leases,
+        )
+        self._changed.set()
 
 
 @lru_cache  # so that each name is logged once
@@ -290,17 +324,22 @@ async def work(
     asyncio_access: AsyncioAccess | None = None,
 ) -> None:
     """Implement `client.work`: run a queue's jobs in this process until `stop` is set."""
-    policies = None
+    policies = is_async = None
     if isinstance(functions, JobDispatcher):
         policies = functions.policies
+        is_async = {name: name in functions.async_names for name in policies or [None]}
         functions = functions.function
     grace_s = (in_ms("grace", how.get("grace", GRACE), None) or 0) / 1000
-    concurrency = how.get("concurrency", 1)
+    concurrency = how.get("concurrency", ONE_BY_DEFAULT)
     with closing(ThreadExecutor(client, functions, asyncio_access)) as executor:
         jobs = Jobs(
             client, queue, how.get("worker"), concurrency=concurrency, isolates_suspects=True
         )
-        jobs.define(policies or executor.policies)
+        worker = Work(jobs, executor, grace_s=grace_s, drain_s=grace_s)
+        async_limit = None
+        if jobs_max := async_concurrency(concurrency, current_variables()):
+            async_limit = AsyncLimit(jobs_max, is_async or executor.is_async)
+        worker.define(policies or executor.policies, async_limit=async_limit)
         tasks = [
             partial(start_runs, client, queue, each) for each in starters_of(executor.functions)
         ]
@@ -309,6 +348,6 @@ async def work(
         callbacks = started_up(executor.functions, asyncio_access)
         try:
             async with callbacks if runs_callbacks else nullcontext():
-                await Work(jobs, executor, grace_s=grace_s, drain_s=grace_s).run(stop, tasks)
+                await worker.run(stop, tasks)
         finally:
             HAS_WRITTEN.set(False)  # programs stop a worker by closing it, and catch `Closed`
