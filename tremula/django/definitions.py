@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Collection, Iterator
+from inspect import iscoroutinefunction
 from types import ModuleType
 from typing import Any
 
@@ -25,6 +26,12 @@ def task_policies(
         if runs_here and is_allowed(path, allowed) and validate_topic(path) is None:
             policies[path] = task_policy(task, backend, queue)
     return policies
+
+
+def async_task_names() -> frozenset[str]:
+    """Return the job names of the imported tasks that are async."""
+    tasks = imported_tasks()
+    return frozenset(task.module_path for task in tasks if iscoroutinefunction(task.func))
 
 
 def task_policy(task: Any, backend: TremulaBackend, queue: str) -> Policy:

@@ -11,7 +11,8 @@ from tremula.testing.functions import Runnable
 def runnable_task(task: Any, queue: str | None, *, is_inline: bool) -> Runnable:
     """See `as_runnable`."""
     backend = task.get_backend()
-    is_inline = is_inline and not iscoroutinefunction(task.func)
+    is_async = iscoroutinefunction(task.func)
+    is_inline = is_inline and not is_async
     worker = Worker("test", backend, queue or task.queue_name, (), is_inline=is_inline)
     policy = task_policy(task, backend, worker.queue)
-    return Runnable(worker.job_queue, task.module_path, worker.run_task, policy)
+    return Runnable(worker.job_queue, task.module_path, worker.run_task, policy, is_async)

@@ -6,7 +6,8 @@ between Django's signals, and decides whether an exception is retried. `program_
 `run_in_threads` are the two ways to run workers: in supervised processes, or in this one.
 
 Async tasks use one asyncio loop in each process, and each has its own thread for the ORM, as under
-ASGI.
+ASGI. A supervisor gives each a process, unless `async_concurrency` applies: their job function is
+then `run_async_task`, so that they are placed like other async jobs.
 """
 
 import asyncio
@@ -26,6 +27,7 @@ from django.utils import timezone
 
 from tremula.client import open_trio_client
 from tremula.client.api.jobs.options import Working
+from tremula.client.api.jobs.work.async_slots import async_concurrency
 from tremula.client.api.jobs.work.attempt import WorkerChannel
 from tremula.client.api.jobs.work.worker import (
     POLL_INTERVAL_S,
@@ -37,7 +39,7 @@ from tremula.django import overrides, results
 from tremula.django.adoption import adopt_tasks, move_task
 from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
 from tremula.django.connections import check_connections_in_threads, checked_connections
-from tremula.django.definitions import task_policies
+from tremula.django.definitions import async_task_names, task_policies
 from tremula.django.framework import signals
 from tremula.django.loading import import_task_modules, is_allowed, load_task
 from tremula.django.middleware import close_old_connections
@@ -46,7 +48,7 @@ from tremula.django.project_hooks import imported_hooks
 from tremula.django.savepoints import savepoints
 from tremula.errors import TremulaError
 from tremula.jobs.definition import JobDispatcher, Policy, parse_policy
-from tremula.runtime.api.decorators import on_shutdown
+from tremula.runtime.api.decorators import LOOP, on_shutdown
 from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.logs import CURRENT, log
@@ -54,6 +56,7 @@ from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, add_outermost
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.worker_hooks import select_hooks
+from tremula.runtime.project import current_variables
 from tremula.runtime.tasks.asyncio_thread import AsyncioTask
 from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
 from tremula.worker.program import WorkerProgram
@@ -97,8 +100,34 @@ class Worker:
 
     def run_task(self, _job: object) -> object:
         """The job function of this queue."""
-        job = CURRENT.get()
-        assert isinstance(job, JobContext), "the runtime has set it"
+        job = _current_job()
+        result = self._prepare(job)
+        is_async = inspect.iscoroutinefunction(result.task.func)
+        if is_async and not self._is_inline:
+            return self._attempt_on_asyncio(result, job)
+        token = ON_ASYNCIO.set(is_async)  # it selects the form of `job.client` and `job.store`
+        try:
+            return self._attempt(result, job, db.close_old_connections)
+        finally:
+            ON_ASYNCIO.reset(token)
+
+    async def run_async_task(self, _job: object) -> object:
+        """The job function of an async task that shares its process with others."""
+        job = _current_job()
+
+        def run() -> object:
+            try:
+                result = self._prepare(job)
+            finally:
+                db.connections.close_all()  # this thread ends with the attempt
+            return self._attempt(result, job, db.connections.close_all)
+
+        return await _in_own_thread(run)
+
+    setattr(run_async_task, LOOP, "asyncio")
+
+    def _prepare(self, job: JobContext) -> Any:
+        """Load and check a job's task, and return its `TaskResult`."""
         payload = results.decode_payload(job.data)
         alias = str(payload.get("backend", self._backend.alias))
         if alias != self._backend.alias and alias in tremula_backends():
@@ -116,14 +145,7 @@ class Worker:
         if job.attempt > 1:
             results.add_attempts(result, self._backend.job_info(job.queue, job.id))
         result.worker_ids[-1:] = [self.id]
-        is_async = inspect.iscoroutinefunction(result.task.func)
-        if is_async and not self._is_inline:
-            return self._attempt_on_asyncio(result, job)
-        token = ON_ASYNCIO.set(is_async)  # it selects the form of `job.client` and `job.store`
-        try:
-            return self._attempt(result, job, db.close_old_connections)
-        finally:
-            ON_ASYNCIO.reset(token)
+        return result
 
     def _load(self, job: JobContext, *, is_from_project: bool) -> Any:
         try:
@@ -168,12 +190,8 @@ class Worker:
             )
 
     def _attempt_on_asyncio(self, result: Any, job: JobContext) -> object:
-        async def in_asyncio() -> object:
-            check_connections_in_threads(asyncio.get_running_loop())
-            async with ThreadSensitiveContext():
-                return await sync_to_async(self._attempt)(result, job, db.connections.close_all)
-
-        task = AsyncioTask(in_asyncio)
+        attempt = partial(self._attempt, result, job, db.connections.close_all)
+        task = AsyncioTask(partial(_in_own_thread, attempt))
         try:
             while not task.ended.done():
                 wait([task.ended], POLL_INTERVAL_S)  # a thread gets `Stopped` only between waits
@@ -226,6 +244,19 @@ class Worker:
                 close()
 
 
+def _current_job() -> JobContext:
+    job = CURRENT.get()
+    assert isinstance(job, JobContext), "the runtime has set it"
+    return job
+
+
+async def _in_own_thread(attempt: Callable[[], object]) -> object:
+    """Run an attempt in a new thread. Its task runs on this loop, and its queries there."""
+    check_connections_in_threads(asyncio.get_running_loop())
+    async with ThreadSensitiveContext():
+        return await sync_to_async(attempt)()
+
+
 def program_of(
     workers: Sequence[Worker],
     command: Sequence[str],
@@ -234,6 +265,7 @@ def program_of(
     *,
     selects_tasks: bool,
     identity: Sequence[object],
+    concurrency: int,
 ) -> WorkerProgram:
     """Describe the workers to a supervisor. `hooks` has the patterns of `--hook`."""
 
@@ -248,11 +280,13 @@ def program_of(
         handlers = select_hooks(imported_hooks(), hooks, selects_jobs=selects_tasks)
         if hooks and not selects_tasks:
             return handlers
-        return handlers + [
-            Handler(each.job_queue, name, each.run_task, policy)
-            for each in workers
-            for name, policy in each.policies().items()
-        ]
+        has_limit = async_concurrency(concurrency, current_variables()) is not None
+        shared = async_task_names() if has_limit else ()
+        for worker in workers:
+            for name, policy in worker.policies().items():
+                function = worker.run_async_task if name in shared else worker.run_task
+                handlers.append(Handler(worker.job_queue, name, function, policy))
+        return handlers
 
     by_queue: dict[str | None, Worker] = {each.job_queue: each for each in workers}
     by_queue[None] = workers[0]  # for the hooks
@@ -272,7 +306,7 @@ async def run_in_threads(workers: Sequence[Worker], how: Working) -> None:
             await work(
                 client,
                 worker.job_queue,
-                JobDispatcher(worker.run_task, worker.policies()),
+                JobDispatcher(worker.run_task, worker.policies(), async_task_names()),
                 stop,
                 how,
             )

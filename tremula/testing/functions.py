@@ -15,6 +15,7 @@ class Runnable(NamedTuple):
     name: str  # or a pattern of names
     function: Callable[..., Any]
     policy: Policy
+    is_async_task: bool = False  # `function` is sync, but runs an async Django task
 
 
 def as_runnable(target: Any, queue: str | None = None, *, is_inline: bool = False) -> Runnable:

@@ -32,6 +32,7 @@ from tempfile import TemporaryDirectory
 from types import ModuleType
 from typing import Any, ClassVar, Final, Self
 
+from tremula.client.api.jobs.options import ONE_BY_DEFAULT, DefaultConcurrency
 from tremula.client.api.jobs.work.starters import starters_of
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.connection.drivers.engine import now
@@ -58,7 +59,7 @@ class _Worker:
 
     functions: dict[str, Any] = field(default_factory=dict)  # by job name
     run_task: JobDispatcher | None = None  # for a queue of Django tasks
-    concurrency: int = 0
+    concurrency: int = DefaultConcurrency(0)
     running: ExitStack = field(default_factory=ExitStack)
 
 
@@ -122,7 +123,9 @@ class LocalCluster:
         """Return what the node and its handlers have logged."""
         return (self._folder / "node.log").read_text(errors="replace")
 
-    def start_worker(self, *functions: Any, queue: str | None = None, concurrency: int = 1) -> None:
+    def start_worker(
+        self, *functions: Any, queue: str | None = None, concurrency: int = ONE_BY_DEFAULT
+    ) -> None:
         """Run hooks, jobs, workflows or Django tasks in this process, until the cluster stops.
 
         A group or a module stands for its hooks, to which the options do not apply.
@@ -147,7 +150,7 @@ class LocalCluster:
             for starter in starters_of([function]):
                 groups.add(f"{runnable.queue}.{getattr(starter, MARK).name}")
         for name, worker in queues.items():
-            worker.concurrency += concurrency
+            worker.concurrency = _add_concurrency(worker.concurrency, concurrency)
             self._restart(name, worker)
         self._wait_until(
             lambda: groups <= {group["name"] for group in self.client.groups()}, "the worker"
@@ -280,7 +283,16 @@ def _is_hook_source(target: object) -> bool:
 def _with_policy(task: Runnable, earlier: JobDispatcher | None) -> JobDispatcher:
     """Register only the tasks that the test has named, so that no other schedule fires."""
     policies = earlier.policies if earlier else {}
-    return JobDispatcher(task.function, {**policies, task.name: task.policy})
+    async_names = earlier.async_names if earlier else frozenset()
+    if task.is_async_task:
+        async_names |= {task.name}
+    return JobDispatcher(task.function, {**policies, task.name: task.policy}, async_names)
+
+
+def _add_concurrency(first: int, second: int) -> int:
+    """Return the sum, which is the user's choice if either of them is."""
+    are_defaults = isinstance(first, DefaultConcurrency) and isinstance(second, DefaultConcurrency)
+    return DefaultConcurrency(first + second) if are_defaults else first + second
 
 
 def _declarations(config: str) -> dict[str, str]:

@@ -18,7 +18,7 @@ from django.conf import settings as django_settings
 from django.core.management.base import CommandError
 from django.utils.autoreload import get_child_arguments
 
-from tremula.client.api.jobs.options import Working
+from tremula.client.api.jobs.options import ONE_BY_DEFAULT, Working
 from tremula.client.api.requesting import in_ms
 from tremula.django.backend import tremula_backends
 from tremula.django.loading import import_task_modules
@@ -53,7 +53,9 @@ class Command(ServiceCommand):
             action="store_true",
             help="Take over the tasks that were stored before QUEUE_PREFIX was set.",
         )
-        parser.add_argument("--concurrency", type=int, default=1, help="Tasks at once per queue.")
+        parser.add_argument(
+            "--concurrency", type=int, default=ONE_BY_DEFAULT, help="Tasks at once per queue."
+        )
         parser.add_argument("--grace", default="25s", help="Time to finish. Default: %(default)s.")
         parser.add_argument(
             "--threads", action="store_true", help="Run tasks in threads, not in processes."
@@ -101,6 +103,7 @@ class Command(ServiceCommand):
             options["hook"],
             selects_tasks=selects_tasks,
             identity=[django_settings.SETTINGS_MODULE, *prefixes, *selection],
+            concurrency=options["concurrency"],
         )
         try:
             take_role(program)
