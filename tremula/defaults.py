@@ -6,10 +6,19 @@ passes the keys of `[hooks]` to its processes as those variables.
 
 import os
 from collections.abc import Mapping
-from functools import cache
 from typing import Final, NamedTuple
 
 VERSIONS: Final = ("0.9",)
+_VARIABLES: Final = {
+    "defaults": "TREMULA_DEFAULTS",
+    "runtime": "TREMULA_RUNTIME",
+    "loop": "TREMULA_LOOP",
+    "isolation": "TREMULA_ISOLATION",
+    "preload": "TREMULA_PRELOAD",
+    "strict": "TREMULA_STRICT",
+    "retry_after_cleanup": "TREMULA_RETRY_AFTER_CLEANUP",
+    "async_concurrency": "TREMULA_ASYNC_CONCURRENCY",
+}
 
 
 class Option(NamedTuple):
@@ -32,10 +41,9 @@ OPTIONS: Final = {
 }
 
 
-@cache
 def variable_of(name: str) -> str:
     """Return the environment variable of a project setting."""
-    return f"TREMULA_{name.upper()}"
+    return _VARIABLES[name]
 
 
 def look_up(name: str, environment: Mapping[str, str] = os.environ) -> str | None:
