@@ -66,7 +66,13 @@ def decode(data: Any, hint: Any) -> Any:
     kind, arguments = hints.resolve(hint)
     detail = ""  # why the closest member of a union does not fit, which may name a field
     if kind in hints.UNIONS:
-        for member in sorted(arguments, key=partial(_distance, data)):
+        members = sorted(arguments, key=partial(_distance, data))
+        for index, member in enumerate(members, 1):
+            shape = schema_of(member).root if type(data) is dict and is_model(member) else None
+            if shape and shape.may_fall_back(data):
+                for rival in models.Translator().rivals(data, shape, members[index:]):
+                    with suppress(*models.REJECTIONS):
+                        return decode(data, rival)
             try:
                 return decode(data, member)
             except hints.UnknownName:  # this member may be the right one
@@ -145,11 +151,11 @@ def _distance(data: Any, hint: Any) -> float:
         return distance
     if isinstance(data, dict) and hasattr(hint, "model_fields"):
         shape = schema_of(hint).root
-        names = hint.model_fields.keys()
-        stored = {field.serialization_alias or name for name, field in hint.model_fields.items()}
+        fields = hint.model_fields
+        stored = {field.serialization_alias or name for name, field in fields.items()}
         # A name that pydantic does not read loses against a class that has it.
-        penalty = 0.5 if (data.keys() & names) - shape.read_names else 0
-        return min(len(data.keys() ^ stored), len(data.keys() ^ names) + penalty)
+        penalty = 0.5 if (data.keys() & fields) - shape.read_names else 0
+        return min(len(data.keys() ^ stored), len(data.keys() ^ fields) + penalty)
     return 2 if hint is datetime else 1  # it would accept a date too
 
 

@@ -9,18 +9,23 @@ the zone of a time, which is stored as a suffix like "[Europe/Paris]", and the d
 """
 
 import json
-from collections import deque
+from collections import Counter, deque
+from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime, time
 from decimal import Decimal
 from functools import partial
 from math import inf
 from typing import Any, Final
 
-from tremula.values.typed_json import numbers, times
-from tremula.values.typed_json.shapes import Path, Shape, item_at, schema_of
+from tremula.values.typed_json import hints, numbers, times
+from tremula.values.typed_json.records import is_model, stored_fields
+from tremula.values.typed_json.shapes import Path, Shape, item_at, schema_of, without_python_names
 from tremula.values.zoned_json import PlainTime
 
 NUMBER: Final = "tremulanumber"  # one word, which a validator that converts names leaves alone
+# What validators raise for data that they do not expect, unlike a failure of their own.
+REJECTIONS: Final = (TypeError, ValueError, ArithmeticError, AttributeError, LookupError)
 _TRANSLATED: Final = (list, dict, float)
 _MOMENTS: Final[dict[str, type[datetime] | type[time]]] = {"datetime": datetime, "time": time}
 
@@ -45,13 +50,20 @@ def _add_suffixes(data: Any, original: Any) -> Any:
 
 def validate(data: Any, kind: Any) -> Any:
     """Construct a model from its stored form, or from any other data that it accepts."""
-    return _Translator().validate(data, kind)
+    translator = Translator()
+    try:
+        return translator.validate(data, kind)
+    except REJECTIONS:
+        if translator.decided:  # a class around a fallback may reject it
+            with suppress(*REJECTIONS):
+                return without_python_names(validate, data, kind)
+        raise
 
 
 def validate_numbered(data: Any, kind: Any) -> tuple[Any, list[dict[str, Any]]]:
     """Return a model, and its JSON objects. Each record has its object's index as `NUMBER`."""
     objects: list[dict[str, Any]] = []
-    return _Translator(objects).validate(data, kind, extra="allow"), objects
+    return Translator(objects).validate(data, kind, extra="allow"), objects
 
 
 def dataclass_fields(data: dict[str, Any], shape: Shape) -> dict[str, Any]:
@@ -81,12 +93,14 @@ def origin(kind: type) -> type:
     return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
 
 
-class _Translator:
+class Translator:
     """Turns the stored form of a model into the input that pydantic expects, which is a copy."""
 
     def __init__(self, numbered: list[dict[str, Any]] | None = None) -> None:
         self._has_objects = False  # times or decimals, so the result is not JSON data
         self._numbered = numbered
+        # By the id of an object: the names that a class skips, or the member that a union picks.
+        self.decided: dict[tuple[int, Shape], Any] = {}
 
     def validate(self, data: Any, kind: Any, **options: Any) -> Any:
         data = self._translate(data, schema_of(kind).root)
@@ -94,12 +108,68 @@ class _Translator:
             return kind.model_validate(data, strict=False, **options)
         return kind.model_validate_json(json.dumps(data), **options)
 
+    def locate(self, data: dict[str, Any], shape: Shape) -> dict[str, Path]:
+        """Like `Shape.locate`, without the names in Python that make an object invalid."""
+        if not shape.may_fall_back(data):
+            return shape.locate(data)
+        key = (id(data), shape)
+        if key not in self.decided:  # or else each level of nesting would double the work
+            skipped = self.decided[key] = set[str]()  # the checks below read without these
+            names = [n for n in data if n in shape.fallback_names and shape.fields[n].is_optional]
+            if names and not self._accepts(data, shape):
+                skipped.update(names)
+                if not self._accepts(data, shape):  # they are not the cause
+                    skipped.clear()
+                for name in sorted(skipped):
+                    skipped.remove(name)
+                    if not self._accepts(data, shape):
+                        skipped.add(name)
+        return shape.locate({name: data[name] for name in data if name not in self.decided[key]})
+
+    def rivals(self, data: Any, shape: Shape, members: list[Any]) -> Iterator[Any]:
+        """Yield the members of a union with a better claim to a fallback, and no worse claim."""
+        for member in members:
+            ours = self._claims(data, shape)
+            theirs = self._claims(data, member)
+            if theirs > ours and not shape.fallback_names.isdisjoint(theirs - ours):
+                yield member
+
+    def _claims(self, data: dict[str, Any], member: Any) -> Counter[Any]:
+        """Count the names that a shape or an annotation reads: a fallback once, its own twice."""
+        if isinstance(member, Shape):
+            names = [path[0] for path in self.locate(data, member).values()]
+            return Counter({name: 1 if name in member.fallback_names else 2 for name in names})
+        kind, _ = hints.resolve(member)
+        if is_model(kind):
+            return self._claims(data, schema_of(kind).root)
+        declared = stored_fields(kind) or getattr(kind, "__annotations__", ())  # of a TypedDict
+        return Counter(dict.fromkeys(data.keys() & declared, 2))
+
+    def _accepts(self, data: Any, shape: Shape) -> bool:
+        trial = Translator()
+        trial.decided = self.decided
+        try:
+            translated = trial._translate(data, shape)
+            if trial._has_objects:
+                shape.validator.validate_python(translated, strict=False)
+            else:
+                shape.validator.validate_json(json.dumps(translated))
+        except REJECTIONS:
+            return False
+        return True
+
     def _translate(self, data: Any, shape: Shape) -> Any:
         has_suffix = isinstance(data, str) and (type(data) is PlainTime or data.endswith("]"))
         if not (has_suffix or isinstance(data, _TRANSLATED)):
             return data
         if shape.choices:
-            return self._translate(data, min(shape.choices, key=partial(_distance, data)))
+            member = min(shape.choices, key=partial(_distance, data))
+            if member.may_fall_back(data) and shape.type == "union":  # without a discriminator
+                if (key := (id(data), shape)) not in self.decided:
+                    rivals = self.rivals(data, member, shape.choices)
+                    self.decided[key] = next(filter(partial(self._accepts, data), rivals), member)
+                member = self.decided[key]
+            return self._translate(data, member)
         if isinstance(data, list):
             return [self._translate(item, shape.item(index)) for index, item in enumerate(data)]
         if isinstance(data, dict):
@@ -129,7 +199,7 @@ class _Translator:
                 key: self._translate(item, fields[key].shape if key in fields else shape.others)
                 for key, item in data.items()
             }
-        found = shape.locate(data)
+        found = self.locate(data, shape)
         taken = set(found.values())
         items: dict[Path, Any] = {
             (key,): self._translate(item, shape.others)
@@ -148,7 +218,7 @@ class _Translator:
                 items[path] = item
             elif path[:1] not in taken:
                 item_at(items[path[:1]], path[1:-1])[path[-1]] = item
-        return _nest(items)
+        return _nest(items) if shape.entered_names else {path[0]: items[path] for path in items}
 
 
 def _distance(data: Any, shape: Shape) -> float:

@@ -88,8 +88,9 @@ class Pairing:
                     self._contents.varying.add((type(node.value), name))
 
     def _pair_by_content(self, node: Node, data: Any, schema: ClassSchema | None) -> None:
-        if "__pydantic_core_schema__" in vars(type(node.value)):
-            schema = schema_of(type(node.value))
+        kind = type(node.value)
+        if "__pydantic_core_schema__" in vars(kind) and not (schema and schema.of_record(kind)):
+            schema = schema_of(kind)
         _enter(node, data, schema)
         if data is None or not node.parts:
             return
@@ -140,7 +141,8 @@ def _enter(node: Node, data: Any, schema: ClassSchema | None) -> list[tuple[Node
         node.stored = items = data
         node.shape = schema.of_record(type(value)) if schema else None
         if node.parts and node.shape and node.shape.has_aliases:
-            items = {name: item_at(data, path) for name, path in node.shape.locate(data).items()}
+            paths = models.Translator().locate(data, node.shape)
+            items = {name: item_at(data, path) for name, path in paths.items()}
     elif models.is_root(value):
         items = {"root": data}
     elif isinstance(value, Mapping) and isinstance(data, dict):

@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from functools import cached_property, lru_cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
+
+from tremula.values.typed_json.records import is_model
 
 T = TypeVar("T")
 Schema = Mapping[str, Any]
@@ -27,6 +29,7 @@ class Field(NamedTuple):
     stored_as: str
     read_from: list[Path]  # in pydantic's order of preference
     shape: Shape
+    is_optional: bool
 
     def stored_paths(self) -> list[Path]:
         """Return its stored name, after any AliasPath that starts with the same name."""
@@ -42,7 +45,7 @@ class Field(NamedTuple):
 class Shape:
     """One type in a schema, without the references, defaults and validators around it."""
 
-    def __init__(self, schema: Schema, config: Schema, owner: ClassSchema) -> None:
+    def __init__(self, schema: Schema, config: Schema, owner: ClassSchema, whole: Schema) -> None:
         self.schema = schema
         self.type = schema.get("type")
         self.is_record = self.type in ("model-fields", "dataclass-args")
@@ -51,6 +54,14 @@ class Shape:
         self.literals = [getattr(each, "value", each) for each in schema.get("expected", ())]
         self._config = config
         self._owner = owner
+        self._whole = whole  # with its class and validators
+
+    @cached_property
+    def validator(self) -> Any:
+        from pydantic_core import SchemaValidator, core_schema  # installed with the model
+
+        schema = core_schema.definitions_schema(self._whole, [*self._owner.definitions.values()])
+        return SchemaValidator(schema, cast(Any, self._config))
 
     @cached_property
     def choices(self) -> list[Shape]:
@@ -85,7 +96,8 @@ class Shape:
         for name, each in declared.items():
             stored_as = each.get("serialization_alias", name)
             read_from = _read_paths(name, each, self._config)
-            fields[name] = Field(name, stored_as, read_from, self._inner(each))
+            is_optional = each["schema"]["type"] == "default" or each.get("required") is False
+            fields[name] = Field(name, stored_as, read_from, self._inner(each), is_optional)
         return fields
 
     @cached_property
@@ -104,6 +116,16 @@ class Shape:
             name = computed["property_name"]
             names |= {name, computed.get("alias", name)}
         return names
+
+    @cached_property
+    def fallback_names(self) -> set[str]:
+        """Those that are only names in Python. Outside a model, a dataclass stores them."""
+        names = self.fields.keys() - self.stored_names - self.read_names
+        return names if is_model(self._owner.kind) else set()
+
+    def may_fall_back(self, data: Any) -> bool:
+        has_name = isinstance(data, dict) and not self.fallback_names.isdisjoint(data)
+        return has_name and READS_PYTHON_NAMES.get()
 
     @cached_property
     def has_aliases(self) -> bool:
@@ -172,7 +194,8 @@ class Shape:
             for item in data.values():
                 yield from self.others.with_unknown(item)
         else:
-            if self.entered_names or (self.ignores_extra and not data.keys() <= self.known_names):
+            is_known = data.keys() <= self.known_names and not self.may_fall_back(data)
+            if self.entered_names or (self.ignores_extra and not is_known):
                 yield data
             if not {dict, list}.isdisjoint(map(type, data.values())):
                 for name, path in self.locate(data).items():
@@ -196,28 +219,30 @@ class ClassSchema:
     """The schema of a model or a pydantic dataclass, which includes the classes of its fields."""
 
     def __init__(self, kind: type) -> None:
-        self._kind = kind
+        self.kind = kind
         schema = getattr(kind, "__pydantic_core_schema__", _EMPTY)
         self._nodes = list(_nodes(schema))
-        self._definitions = {
+        self.definitions = {
             each["ref"]: each for node in self._nodes for each in node.get("definitions", ())
         }
         self._shapes: dict[tuple[int, int], Shape] = {}
         self.root = self.shape(schema, _EMPTY)
 
-    def shape(self, schema: Schema, config: Schema) -> Shape:
+    def shape(self, schema: Schema, config: Schema, whole: Schema | None = None) -> Shape:
         config = schema.get("config", config)
+        if whole is None or "ref" in schema:  # a class, without the validators of its holder
+            whole = schema
         if "schema_ref" in schema:
-            return self.shape(self._definitions[schema["schema_ref"]], config)
+            return self.shape(self.definitions[schema["schema_ref"]], config)
         if "steps" in schema:
-            return self.shape(schema["steps"][0], config)
+            return self.shape(schema["steps"][0], config, whole)
         for key in _WRAPPED:
             if isinstance(schema.get(key), dict):
-                return self.shape(schema[key], config)
-        return self._shapes.setdefault((id(schema), id(config)), Shape(schema, config, self))
+                return self.shape(schema[key], config, whole)
+        return self._shapes.setdefault((id(schema), id(config)), Shape(schema, config, self, whole))
 
     def of_record(self, kind: type) -> Shape | None:
-        return self.root if kind is self._kind else self._dataclasses.get(kind)
+        return self.root if kind is self.kind else self._dataclasses.get(kind)
 
     @cached_property
     def _dataclasses(self) -> dict[type, Shape]:
@@ -248,7 +273,7 @@ class ClassSchema:
         return self._inherits("model_dump") and not has_serializer
 
     def _inherits(self, *names: str) -> bool:
-        methods = [getattr(self._kind, name, None) for name in names]
+        methods = [getattr(self.kind, name, None) for name in names]
         return all(getattr(each, "__module__", "").startswith("pydantic.") for each in methods)
 
 

@@ -211,7 +211,12 @@ def _unknown_names(
 ) -> set[str]:
     names = data.keys() - (shape.known_names if shape else stored_fields(record.__class__) or ())
     if names and is_model(type(record)):
-        return names.difference(extra, getattr(type(record), "model_fields", None) or vars(record))
+        names = names.difference(extra, getattr(type(record), "model_fields", None) or vars(record))
+    if shape and shape.may_fall_back(data):
+        found = models.Translator().locate(data, shape)
+        given = getattr(record, "model_fields_set", found)  # a union may have renamed nothing
+        read = [path[0] for name, path in found.items() if name in given]
+        names |= shape.fallback_names.intersection(data).difference(read, extra)
     return names
 
 
