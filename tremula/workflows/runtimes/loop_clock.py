@@ -5,7 +5,8 @@ from typing import Final
 
 from tremula.values import hazards
 
-_TIMER_LIBRARIES: Final = ("asyncio", "trio", "anyio", "async_timeout", "tremula")  # they need it
+# They need the clock. The simulator reads it for each request and each call of a fake.
+_TIMER_LIBRARIES: Final = ("asyncio", "trio", "anyio", "async_timeout", "tremula", "simulation")
 
 
 def warn_of_clock(caller: FrameType, clock: str, alternative: str) -> None:
