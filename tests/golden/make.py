@@ -26,6 +26,7 @@ Later formats add:
   takes no options from its definition, an event whose worker was lost, and a group of hooks with
   a timer, a finished call and a waiting one
 - 15: a hazard, and a run that waits for its call to that group
+- 16: a run that has a fallback, and is dead after its cleanup
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ from simulation.node.hook_worker import HookWorker
 from tests.harness.ports import free_ports
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tests.tremula.workflows.workers import suspended
+from tests.tremula.workflows.workers import fails, suspended
 from tremula import Effect, Run, workflow
 from tremula.client import Client, ClientOptions, open_client
 from tremula.effects import publish_later
@@ -160,6 +161,7 @@ async def make(target: Path) -> None:
                 await make_retries(client)
                 await make_run(client)
                 await make_calling_run(client)
+                await make_undone_run(client)
                 await make_former_token(cluster, client)
                 operator = await make_access(client)
                 async with connect(cluster, operator) as second:
@@ -437,6 +439,27 @@ async def make_calling_run(client: Client) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(client.work, "flows", caller)
         await suspended(await client.start_workflow(caller))
+        nursery.cancel_scope.cancel()
+
+
+async def make_undone_run(client: Client) -> None:
+    """Format 16: let a run swallow one exception, and die of another after its cleanup."""
+
+    @workflow("flows", retry_after_cleanup=False)
+    async def undone(run: Run) -> None:
+        try:
+            raise KeyError
+        except KeyError:
+            await run.step("default", int)
+        try:
+            await run.step("charge", int)
+            raise KeyError
+        finally:
+            await run.step("refund", int)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(client.work, "flows", undone)
+        await fails(await client.start_workflow(undone), "forced retry")
         nursery.cancel_scope.cancel()
 
 

@@ -51,7 +51,7 @@ CLUSTER_IDS = {
     "format-13": "cd7e801615c8104e76a1c218221392ef",
     "format-14": "ccfb34f638d8ceda573b90f93fa018e6",
     "format-15": "9ba39ae852cca329abd173e0813d777f",
-    "format-16": "2e58e4afc929af3eca90ef69fb1be48c",
+    "format-16": "987e062a8f8b7474cac5068ed397aa2a",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -156,6 +156,13 @@ def check_runs(machine: Machine) -> None:
     if machine.entry_version < 11:
         assert entries == []
         return
+    if machine.entry_version >= 16:
+        assert [entries.pop() for _ in range(3)] == [("step", "completed", "0")] * 3  # a third run
+        assert execute("SELECT number, swallowed_at FROM workflow_cleanups").get == [
+            (1, 2), (3, None),
+        ]  # fmt: skip
+        query = "SELECT retry_after_cleanup, needs_force FROM workflow_cleanup_rules"
+        assert execute(query).get == (0, 1)
     if machine.entry_version >= 15:
         assert entries.pop() == ("call", "waiting", None)  # of a second run
         query = "SELECT key, is_stopped FROM workflow_calls JOIN workflow_clean_stops s ON s.id=run"

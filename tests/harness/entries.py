@@ -156,6 +156,8 @@ TABLES = (
     "workflow_run_details",
     "workflow_calls",
     "workflow_clean_stops",
+    "workflow_cleanups",
+    "workflow_cleanup_rules",
 )
 
 CHANGED = "hooks.audit.changed"

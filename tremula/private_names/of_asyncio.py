@@ -76,15 +76,17 @@ def blocker_of(task: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
     return None if blocker is None or blocker.done() else blocker
 
 
-def is_handling_exception(task: asyncio.Future[Any]) -> bool:
-    """Check whether a task is blocked inside an `except` or `finally` block with an exception."""
+def handled_error(task: asyncio.Future[Any]) -> BaseException | None:
+    """Return the exception in whose innermost `except` or `finally` block a task is blocked."""
+    handled = None
     coroutine = task.get_coro() if isinstance(task, asyncio.Task) else None
     while inspect.iscoroutine(coroutine):
         # A suspended coroutine refers to that exception last, after its variables and its stack.
-        if isinstance(gc.get_referents(coroutine)[-1], BaseException):
-            return True
+        last = gc.get_referents(coroutine)[-1]
+        if isinstance(last, BaseException):
+            handled = last
         coroutine = coroutine.cr_await
-    return False
+    return handled
 
 
 def check_for_workflows() -> None:
@@ -124,7 +126,7 @@ async def _probe() -> None:
     _expect("the callback of shield", lambda: asyncio.shield(blocker) in waiters_of(blocker))
     _expect(
         "the exception state of a coroutine",
-        lambda: is_handling_exception(cleanup) and not is_handling_exception(plain),
+        lambda: isinstance(handled_error(cleanup), LookupError) and handled_error(plain) is None,
     )
     gathered = asyncio.gather(blocker, return_exceptions=True)
     _expect("the callback of gather", lambda: gathered in waiters_of(blocker))

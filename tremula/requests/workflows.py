@@ -226,12 +226,26 @@ def workflow_restart(
     entry that says how far it has consumed `sources`."""
 
 
-@_from_worker("workflow.abort", "retries:abort", BOUNDED, arguments_since=(12,))
+@_from_worker("workflow.abort", "retries:abort", BOUNDED, arguments_since=(12, 16))
 def workflow_abort(
-    group: str, run: Count, token: Count, names: list[str], is_compensated: bool | None = None
+    group: str,
+    run: Count,
+    token: Count,
+    names: list[str],
+    is_compensated: bool | None = None,
+    needs_force: bool | None = None,
 ) -> Done:
     """Name the failed entries that end a run, which `job.retry` repeats unless they were
-    compensated. Without any, a cancelled run has cleaned up. The worker then settles the job."""
+    compensated. With `needs_force`, only a forced retry continues the run. With neither, a
+    cancelled run has cleaned up. The worker then settles the job."""
+
+
+@_from_worker("workflow.cleanup", "operations:cleanup", GROWS, since=16)
+def workflow_cleanup(
+    group: str, run: Count, token: Count, name: str, kind: str, call: t.CallDetails
+) -> t.Recorded:
+    """Record that a step, a call or children are about to start under an exception that the
+    journal does not explain. A new entry is `ready`."""
 
 
 @_from_worker("workflow.interrupt", "withdrawal:interrupt", GROWS, since=12, is_sent_once=True)

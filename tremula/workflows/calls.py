@@ -23,6 +23,7 @@ class JournaledCall(ABC):
     """One call of a method of the run. It corresponds to one entry of the journal."""
 
     has_side_effects = False
+    is_harmless = False  # as cleanup, it undoes nothing
 
     def __init__(self, journal: Journal, name: str, kind: str, fingerprint: int = 0) -> None:
         self.journal = journal
@@ -31,7 +32,10 @@ class JournaledCall(ABC):
         self.kind = kind
         self.fingerprint = fingerprint  # a checksum of its arguments
         self.handled_error = sys.exception()  # if it was made in `except` or `finally`
+        self.inherited_error: BaseException | None = None  # if its task was started there
         self.is_cleanup = self.handled_error is not None
+        self.unstarted_entry: ReplayEntry | None = None  # this and the next: see cleanups.py
+        self.swallowed: list[int] = []
         self.task: Any = None  # that awaits it
         self.is_in_branch = False  # that task is not the function's own
         self.is_cancellable = False  # a cancellation of the run discards what it is recording
@@ -96,6 +100,8 @@ class JournaledCall(ABC):
                 self.is_cancellable,
                 receipts,
             ]
+            if self.swallowed or (not journal.retry_after_cleanup and journal.is_blank):
+                details += [journal.retry_after_cleanup, self.swallowed]
             args = (*args, details, *last)
         try:
             number, state = await self.attempt.send(request, *args)
@@ -103,6 +109,7 @@ class JournaledCall(ABC):
             journal.receipts += receipts
             raise
         entry = ReplayEntry(self.name, self.kind, number, state, fingerprint=self.fingerprint)
+        entry.is_cleanup = self.is_cleanup
         journal.entries[self.name] = entry
         return entry
 

@@ -93,16 +93,20 @@ def workflow(
     id: Callable[[Event], str] = lambda event: event.key or f"event-{event.revision}",
     deadline: Duration | None = None,
     strict_replay: bool = False,
+    retry_after_cleanup: bool | None = None,
     **options: Any,
 ) -> WorkflowDecorator:
     """Mark a sync or async function of a run and an optional input as a workflow.
 
     Each event that matches the pattern `on` starts a run with its content as the input, once for
     each `id(event)`. A run is cancelled `deadline` after its submission. With `strict_replay`, it
-    fails if a replay passes other arguments to a recorded step. `options` are those of `@job`.
+    fails if a replay passes other arguments to a recorded step. `retry_after_cleanup` overrides the
+    project's setting of that name. `options` are those of `@job`.
     """
     if callable(queue):
         raise TypeError("@workflow needs its parentheses: @workflow() or @workflow(QUEUE)")
+    if not isinstance(retry_after_cleanup, bool | None):
+        raise TypeError(f"retry_after_cleanup: expected a boolean, got {retry_after_cleanup!r}")
     deadline_ms = (parse_job_options({"deadline": deadline}, "", b"") or {}).get("deadline_ms")
 
     def decorate(function: Any) -> Any:
@@ -111,7 +115,13 @@ def workflow(
         found = split_parameters(function, parse_injected(function, options.get("injected")))
         parameter = _input_parameter(function, found)
         definition = Definition(
-            function, queue, parameter, deadline_ms, strict_replay, found.guessed_injected
+            function,
+            queue,
+            parameter,
+            deadline_ms,
+            strict_replay,
+            found.guessed_injected,
+            retry_after_cleanup,
         )
         if is_async(function):
             _load_runtimes()

@@ -46,7 +46,7 @@ class _DryRun(Execution):
             real.attempt.runtime, real.attempt.queue, real.attempt.job_id, 0, None
         )
         journal.cursors = {}
-        super().__init__(journal, _never_nested, strict_replay=False)
+        super().__init__(journal, _never_nested, strict_replay=False, has_rule=False)
         self.is_found: bool | None = None
         self._wanted = wanted
         self._calls = 0

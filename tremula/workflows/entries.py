@@ -60,6 +60,9 @@ class ReplayEntry:
     position: int | None = None
     interrupted_after_ms: int | None = None
     warning: str | None = None
+    is_cleanup: bool = False
+    is_after_exception: bool = False
+    swallowed_at: int | None = None
 
     @classmethod
     def from_wire(cls, row: Mapping[str, Any]) -> ReplayEntry:

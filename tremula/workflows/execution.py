@@ -31,6 +31,7 @@ from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.cancellation import Cancellation
 from tremula.workflows.children import ChildrenCall
+from tremula.workflows.cleanups import Cleanups
 from tremula.workflows.entries import CANCELLED, WAITING, ReplayEntry
 from tremula.workflows.failures import CallHistory
 from tremula.workflows.journal import Journal
@@ -51,11 +52,15 @@ _OTHER_ARGUMENTS: Final = (
 class Execution:
     """One call of the workflow function."""
 
-    def __init__(self, journal: Journal, look_ahead: LookAhead, *, strict_replay: bool) -> None:
+    def __init__(
+        self, journal: Journal, look_ahead: LookAhead, *, strict_replay: bool, has_rule: bool
+    ) -> None:
+        """`has_rule` says whether the workflow or this process sets `retry_after_cleanup`."""
         self.journal = journal
         self.attempt = journal.attempt
         self.names = CallNames(self.attempt)
-        self.history = CallHistory()
+        self.history = CallHistory(self.attempt.runtime)
+        self.cleanups = Cleanups(journal, self.history, look_ahead, is_declared=has_rule)
         self.cancellation = Cancellation(journal, look_ahead)
         self.unawaited: dict[str, None] = {}
         self._runtime = self.attempt.runtime
@@ -103,8 +108,9 @@ class Execution:
         self.attempt.check()
         call.task = self._runtime.current_task()
         call.is_in_branch = call.task is not self._root
-        if call.is_in_branch and self._runtime.is_cleanup_task(call.task):
-            call.is_cleanup = True
+        if call.is_in_branch:
+            call.inherited_error = self._runtime.inherited_error(call.task)
+            call.is_cleanup |= call.inherited_error is not None
         self.journal.replay.reach(call.name, call.task)
         self.scheduler.open(call)
 
@@ -114,6 +120,7 @@ class Execution:
             return []
         self._open(call)
         self.history.opened(call)
+        self.cleanups.opened(call)
         has_raised = True
         try:
             entry = call.entry
@@ -184,7 +191,13 @@ class Execution:
             await self.scheduler.wait_for_start(call)
             if entry is None and self.journal.replay.unreached:
                 await self._reconcile(call)
-            if call.entry is entry:
+            if call.entry is not entry:
+                continue
+            if call.is_cleanup or not self.cancellation.is_spreading:  # or it does not start
+                await self.cleanups.admit(call)
+            if self.cleanups.needs_mark(call):
+                await self.cleanups.mark(call)
+            else:
                 await self.cancellation.start_or_cancel(call)
 
     async def _reconcile(self, call: JournaledCall) -> None:
@@ -236,6 +249,7 @@ class Execution:
         try:
             await self.scheduler.interruptions.record()
             await self.scheduler.unwind_if_stuck()
+            await self.cleanups.admit_end()
             await deploys.release_signals(journal, journal.entries, wanted=None)
             await deploys.report_removed_calls(journal)
             await journal.send_notes()

@@ -3,7 +3,8 @@
 A retry replays the run's journal, and would meet the same recorded failure. So `abort` names the
 *culprits*: the calls whose failure or timeout has led to the exception. A retry runs those again.
 But the function may have reacted with a *compensation*, such as a refund in an `except` block.
-Continuing after that is unsafe, so it takes a forced retry.
+Continuing after that is unsafe, so it takes a forced retry. cleanups.py does the same for
+exceptions that have no culprit.
 """
 
 from __future__ import annotations
@@ -16,21 +17,25 @@ from typing import Final
 from tremula.lazy_imports import trio
 from tremula.limits.workflows import ENTRIES_WAITING_MAX, JOURNAL_ENTRIES_MAX
 from tremula.runtime.api.exceptions import GiveUp, Snooze
-from tremula.runtime.calls.tracebacks import error_text
+from tremula.runtime.calls.tracebacks import error_line, error_text
 from tremula.runtime.tasks.callables import errors_in
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.entries import COMPLETED
 from tremula.workflows.journal import Journal
+from tremula.workflows.runtimes.base import Runtime
 from tremula.workflows.types import RunCancelled, StepFailed
 from tremula.workflows.waits import withdraw
 
 _COMPENSATED: Final = ' ("{}" has run since, so only a forced retry repeats it)'
+_CANCELLED: Final = "the function awaited a task that was cancelled"
+_CLEANED_UP: Final = ' ("{}" has cleaned up since, so only a forced retry continues the run)'
 
 
 class CallHistory:
     """The calls that the function has made in this attempt, whether replayed or new."""
 
-    def __init__(self) -> None:
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
         self._opened: list[JournaledCall] = []
         self._closed: dict[
             JournaledCall, int
@@ -47,13 +52,22 @@ class CallHistory:
         self._closed[call] = len(self._opened)
         error = sys.exception()
         if error is not call.handled_error:
-            cancellations = call.attempt.runtime.cancelled_errors
+            cancellations = self._runtime.cancelled_errors
             if any(isinstance(each, cancellations) for each in errors_in(error)):
                 self.cancelled.append(call)
 
+    def explains(self, error: BaseException) -> bool:
+        """Check whether an exception follows from the journal, so that each replay raises it."""
+        if isinstance(error, StepFailed | RunCancelled):
+            return True
+        cancellations = self._runtime.cancelled_errors
+        if isinstance(error, TimeoutError):  # of asyncio, as opposed to that of a socket
+            return bool(self.cancelled) and isinstance(error.__context__, cancellations)
+        return bool(self.cancelled) and (isinstance(error, cancellations) or _is_timeout(error))
+
     def culprits(self, errors: list[BaseException]) -> list[JournaledCall]:
         """Return the calls that have led to these errors, and those that they have interrupted."""
-        causes = [cause for error in errors for cause in _causes(error)]
+        causes = [cause for error in errors for cause in causes_of(error)]
         failed = {cause.step for cause in causes if isinstance(cause, StepFailed)}
         if failed:
             since = dropwhile(lambda call: call.name not in failed, self._closed)
@@ -72,7 +86,7 @@ class CallHistory:
         siblings.discard(failed.task)
         for call in self._opened[opened:]:
             has_run = call.has_side_effects and call.entry and call.entry.state == COMPLETED
-            if has_run and (call.is_cleanup or call.task not in siblings):
+            if has_run and not call.is_harmless and (call.is_cleanup or call.task not in siblings):
                 return call
         return None
 
@@ -93,12 +107,12 @@ def _is_timeout_recorded(journal: Journal, cancelled: list[JournaledCall]) -> bo
     return has_fired or any(map(_is_interrupted, cancelled))
 
 
-def _causes(error: BaseException) -> Iterator[BaseException]:
+def causes_of(error: BaseException) -> Iterator[BaseException]:
     """Yield an error and what led to it, back to the nearest failed steps."""
     yield error
     if isinstance(error, Exception) and not isinstance(error, StepFailed):
         for cause in errors_in(error.__cause__ or error.__context__):
-            yield from _causes(cause)
+            yield from causes_of(cause)
 
 
 def _original_error(journal: Journal, errors: list[BaseException]) -> BaseException:
@@ -106,11 +120,23 @@ def _original_error(journal: Journal, errors: list[BaseException]) -> BaseExcept
     for error in errors:
         if isinstance(error, StepFailed):
             return journal.attempt.step_errors.get(error.step, error)
-    return next(each for each in errors if isinstance(each, Exception))
+    return next((each for each in errors if isinstance(each, Exception)), RuntimeError(_CANCELLED))
 
 
-async def abort(journal: Journal, history: CallHistory, errors: list[BaseException]) -> None:
-    """Stop the attempt if the journal explains these errors. Others fail it like any job's."""
+def _summary(error: BaseException) -> str:
+    return str(error) if isinstance(error, StepFailed | GiveUp) else error_line(error)
+
+
+async def abort(
+    journal: Journal,
+    history: CallHistory,
+    errors: list[BaseException],
+    cleanup: JournaledCall | None,
+) -> None:
+    """Stop the attempt if another one could not help, or must not. Else it fails like any job's.
+
+    `cleanup` has run for one of the errors that the journal does not explain.
+    """
     attempt = journal.attempt
     if all(isinstance(each, RunCancelled) for each in errors):
         await attempt.send("workflow.abort", [])
@@ -118,24 +144,32 @@ async def abort(journal: Journal, history: CallHistory, errors: list[BaseExcepti
 
     culprits = history.culprits(errors)
     compensation = history.compensation_for(culprits[0]) if culprits else None
+    final = [str(each) for each in errors if isinstance(each, StepFailed | GiveUp)]
+    timeouts = [error_text(each) for each in errors if _is_timeout(each)]
+    has_timed_out = bool(timeouts) and _is_timeout_recorded(journal, history.cancelled)
+    if has_timed_out:
+        final += timeouts
+    advice = "" if compensation is None else _COMPENSATED.format(compensation.name)
+    if cleanup is not None and not journal.retry_after_cleanup:
+        final = [_summary(each) for each in errors if isinstance(each, Exception)] or [_CANCELLED]
+        advice = _CLEANED_UP.format(cleanup.name)
+
     limit = JOURNAL_ENTRIES_MAX if journal.has_calls else ENTRIES_WAITING_MAX
     names = [call.name for call in culprits][:limit]
-    if names and journal.has_details:
+    if final and advice and not journal.retry_after_cleanup:  # a deploy may change the replay
+        await attempt.send("workflow.abort", names, True, True)
+    elif names and journal.has_details:
         await attempt.send("workflow.abort", names, compensation is not None)
     elif names and compensation is None:
         await attempt.send("workflow.abort", names)
 
-    final = [str(each) for each in errors if isinstance(each, StepFailed | GiveUp)]
-    timeouts = [error_text(each) for each in errors if _is_timeout(each)]
-    if timeouts and _is_timeout_recorded(journal, history.cancelled):
-        final += timeouts
+    if has_timed_out:
         for call in history.cancelled:
             if call.kind == "wait" and call.entry is not None and not call.entry.is_interrupted:
                 await withdraw(journal, call.name)
     if final:
-        advice = "" if compensation is None else _COMPENSATED.format(compensation.name)
         raise attempt.give_up("; ".join(final) + advice, _original_error(journal, errors))
     ordinary = [each for each in errors if isinstance(each, Exception)]
     if len(ordinary) < len(errors):  # a worker would take the others for its own exit
-        cancelled = RuntimeError("the function awaited a task that was cancelled")
+        cancelled = RuntimeError(_CANCELLED)
         raise attempt.stop(ordinary[0] if ordinary else cancelled)

@@ -91,6 +91,7 @@ class HookCall(JournaledCall):
         self._effect = Effect(CALL, (topic, *event.arguments[1:], hook, timeout_ms or REPLY_MS_MAX))
         super().__init__(journal, name, "call", fingerprints.of_values([key, payload]))
         self.is_cleanup |= not options.get("cancellable", True)
+        self.is_harmless = options.get("harmless", False)
         self.is_abandoned = False  # see gathers.py
 
     def is_registered(self, entry: ReplayEntry) -> bool:

@@ -45,6 +45,7 @@ class Begun(NamedTuple):
     origin: int | None = None
     has_timers: bool = False
     has_all_steps: bool = False
+    has_cleanups: bool = False
 
 
 class Journal:
@@ -67,6 +68,8 @@ class Journal:
         self.since = origin or attempt.job_id  # the revision after which waits see events
         self.cursors: dict[On, int] = {}  # the same for sources that a wait has consumed
         self.has_deadline = False
+        self.retry_after_cleanup = True  # the run's rule; see cleanups.py
+        self.needs_force = False  # an earlier attempt has stopped the run after its cleanup
         self.status: str | None = None  # as the function has last set it
         self.receipts: list[tuple[str, int]] = []  # these go out with the next write
         self._published_status: str | None = None
@@ -83,6 +86,8 @@ class Journal:
             page = await self._read_page(after=page["entries"][-1]["number"])
         self._published_status = page.get("status")
         self.has_deadline = page.get("deadline_ms") is not None
+        self.retry_after_cleanup = page.get("retry_after_cleanup", True)
+        self.needs_force = page.get("is_compensated", False)
         self.replay = JournalReplay(self.entries.values())
         restart = self.entries.get(RESTART_ENTRY)
         if restart is not None:
@@ -153,6 +158,14 @@ class Journal:
             return False
         timers = sum(name.startswith(TIMER_PREFIX) for name in self.entries)
         return len(self.entries) - timers >= JOURNAL_ENTRIES_MAX
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether the run has never recorded a call, also before its restarts. Hot path."""
+        restart = self.entries.get(RESTART_ENTRY)
+        if restart is None:
+            return not self.entries
+        return len(self.entries) == 1 and restart.number == self.begun.restarts
 
     def require_details(self, feature: str) -> None:
         """Postpone the run if the cluster cannot record a feature yet."""

@@ -27,7 +27,7 @@ from tremula.runtime.calls import results
 from tremula.runtime.tasks.callables import errors_in
 from tremula.values import typed_json, zoned_json
 from tremula.values.typed_json.shapes import without_python_names
-from tremula.workflows import deploys, dry_run, failures
+from tremula.workflows import cleanups, deploys, dry_run, failures
 from tremula.workflows.attempt import RunAttempt
 from tremula.workflows.blocking_run import BlockingRun
 from tremula.workflows.execution import Execution
@@ -80,7 +80,11 @@ async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) 
 async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> Any:
     attempt = journal.attempt
     look_ahead = partial(dry_run.look_ahead, partial(_call_function, definition, job), journal)
-    execution = Execution(journal, look_ahead, strict_replay=definition.strict_replay)
+    rule = cleanups.declared_rule(definition.retry_after_cleanup)
+    cleanups.apply_rule(journal, rule)
+    execution = Execution(
+        journal, look_ahead, strict_replay=definition.strict_replay, has_rule=rule is not None
+    )
     ended = await execution.run(partial(_complete, definition, job, execution, journal))
     errors = list(errors_in(ended.error)) if isinstance(ended, outcome.Error) else []
     expected = (Exception, RunCancelled, attempt.runtime.cancelled_errors)
@@ -90,10 +94,12 @@ async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> 
         await execution.scheduler.interruptions.record()
         await execution.scheduler.unwind_if_stuck()
         if not errors:
+            await execution.cleanups.admit_end()
             await deploys.report_removed_calls(journal)
         await journal.send_notes(with_receipts=bool(errors))
         if errors:
-            await failures.abort(journal, execution.history, errors)
+            cleanup = execution.cleanups.done_for(errors)
+            await failures.abort(journal, execution.history, errors, cleanup)
     return ended.unwrap()
 
 

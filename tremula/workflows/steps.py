@@ -41,6 +41,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 # The delays after conflicts, of which the last repeats. They are shorter than the time for which
 # the cluster reserves the contested keys.
 _CONFLICT_DELAYS_S: Final = (0, 0.01, 0.03, 0.1, 0.3)
+_RETRY_OPTIONS: Final = ("max_attempts", "backoff", "timeout")
 _STALE_FAILURES_MAX: Final = 16  # so that a step that always fails ends, however busy its keys are
 
 
@@ -64,10 +65,10 @@ def parse_options(options: StepOptions) -> RetryPolicy:
     unknown = options.keys() - StepOptions.__optional_keys__
     if unknown:
         raise TypeError(
-            f'a step has no option "{min(unknown)}", only max_attempts, backoff, timeout and'
-            " cancellable: pass keyword arguments with functools.partial"
+            f'a step has no option "{min(unknown)}", only max_attempts, backoff, timeout,'
+            " cancellable and harmless: pass keyword arguments with functools.partial"
         )
-    retries = {name: value for name, value in options.items() if name != "cancellable"}
+    retries = {name: value for name, value in options.items() if name in _RETRY_OPTIONS}
     return RetryPolicy(**parse_job_options(retries, "", b"") or {})
 
 
@@ -91,6 +92,7 @@ class StepCall(JournaledCall):
         self._result_type = results.result_type(function)
         self._policy = parse_options(options)
         self.is_cleanup |= not options.get("cancellable", True)
+        self.is_harmless = options.get("harmless", False)
         self._check_cancellation = check_cancellation
         self._context = context
         self._conflicts = 0
@@ -218,7 +220,7 @@ class StepCall(JournaledCall):
     async def _call_function(
         self, number: int, running: RunningStep, transaction: StepTransaction
     ) -> Any:
-        is_repeated = self.running is not None or self.entry is not None
+        is_repeated = self.running is not None or self.entry is not self.unstarted_entry
         may_have_run = is_repeated or not self.journal.begun.has_all_steps
         self.running = running
         self.started_at = self.attempt.runtime.now()

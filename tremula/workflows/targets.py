@@ -26,6 +26,7 @@ class Definition(NamedTuple):
     deadline_ms: int | None
     strict_replay: bool
     guessed_injected: Sequence[str] = ()
+    retry_after_cleanup: bool | None = None
 
 
 class _PlainFunction(Protocol):

@@ -49,6 +49,8 @@ class StepOptions(TypedDict, total=False):
     """The time limit of one attempt."""
     cancellable: bool
     """False leaves a cancellation of the run to the next call."""
+    harmless: bool
+    """True declares that it undoes nothing, so the run may continue after it ran as cleanup."""
 
 
 class WaitOptions(TypedDict, total=False):
@@ -73,6 +75,8 @@ class RunCallOptions(TypedDict, total=False):
     """After this time the call raises `CallExpired`. The default is the maximum, 7 days."""
     cancellable: bool
     """False leaves a cancellation of the run, or of the task, to the next call."""
+    harmless: bool
+    """True declares that it undoes nothing, so the run may continue after it ran as cleanup."""
     content_type: str | None
     """The media type of the payload."""
     headers: dict[str, str] | None

@@ -161,6 +161,7 @@ def _print_timeline(out: Output, run: dict[str, Any]) -> None:
         "submitted": show_time(job["submitted_ms"]),
         "deadline": run.get("deadline_ms") and show_time(run["deadline_ms"]),
         "status": run["status"] is not None and _format(run["status"]),
+        "retry": run.get("is_compensated") and "only with --force, because it has cleaned up",
         "restarts": run["restarts"],
         "signals": ", ".join(f"{name} ({n} buffered)" for name, n in run["signals"].items()),
         "input": job["payload"],
@@ -196,6 +197,8 @@ def _details(entry: dict[str, Any]) -> Iterator[str]:
     if call and call["id"]:
         key = f" with key {call['key']}" if call["key"] else ""
         yield f"to hook {call['handler']}: {call['topic']}{key}, event {call['id']}"
+    if entry.get("is_after_exception"):
+        yield "handles an exception from outside of steps"
     for failure in entry["failures"]:
         yield f"attempt {failure['attempt']}: {failure['error']}"
     if entry["error"] and not entry["failures"]:

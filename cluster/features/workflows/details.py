@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
+from cluster.features.workflows import cleanups
 from cluster.features.workflows.table import EntryRow, RunRow
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.workflows import RECEIPTS_MAX
@@ -65,15 +66,21 @@ class CallDetails(NamedTuple):
     is_cleanup: bool = False
     is_cancellable: bool = False
     receipts: Sequence[Any] = ()
+    retry_after_cleanup: bool = True
+    swallowed: Sequence[int] = ()
 
 
-def parse(given: Any) -> CallDetails | Rejection:
+def parse(apply: ApplyContext, given: Any) -> CallDetails | Rejection:
     """Validate a `call` argument. Hot path."""
     match given:
         case None:
             return CallDetails()
         case [fingerprint, bool(), bool(), bool(), receipts]:
             if is_count(fingerprint) and (receipts == [] or is_list_by_name(receipts, is_count)):
+                return CallDetails(*given)
+        case [_, _, _, _, _, bool(), list(swallowed)] if apply.version >= cleanups.SINCE:
+            is_valid = len(swallowed) <= RECEIPTS_MAX and all(map(is_count, swallowed))
+            if is_valid and isinstance(parse(apply, given[:-2]), CallDetails):
                 return CallDetails(*given)
     return malformed("call: expected a fingerprint, three flags and receipts")
 
@@ -101,6 +108,10 @@ def store(apply: ApplyContext, run: RunRow, entry: EntryRow, call: CallDetails) 
         )
     for name, position in call.receipts:
         set_detail(apply, run, name, "position", position)
+    if not call.retry_after_cleanup:
+        cleanups.forbid_retries(apply, run.id)
+    if call.swallowed:
+        cleanups.mark_swallowed(apply, entry, call.swallowed)
 
 
 def set_detail(

@@ -45,7 +45,7 @@ def call(
     """Apply `workflow.call`. A refusal is recorded too, so that the function can compensate."""
     if problem := operations.validate_unit(apply, effects):
         return problem
-    given = details.parse(given)
+    given = details.parse(apply, given)
     if isinstance(given, Rejection):
         return given
     entry = journal.open_entry(apply, run, name, "call", will_wait=bool(effects))

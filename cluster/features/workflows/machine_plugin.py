@@ -8,6 +8,7 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.plugins import MachinePlugin
 from cluster.core.raft.proposals import ROWS_WEIGHT
 from cluster.features.workflows import (
+    cleanups,
     details,
     lifecycle,
     matching,
@@ -23,7 +24,7 @@ def _extend_jobs(apply: ApplyContext) -> None:
 
 
 PLUGIN: Final = MachinePlugin(
-    schemas=(table.SCHEMA, details.SCHEMA, origin_table.SCHEMA),
+    schemas=(table.SCHEMA, details.SCHEMA, cleanups.SCHEMA, origin_table.SCHEMA),
     owner_columns=(("workflow_waits", "payer"),),
     payer_columns=(("workflow_waits", "payer"),),
     on_open=(_extend_jobs, matching.load_index),

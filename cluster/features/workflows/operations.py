@@ -20,7 +20,15 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.nesting import Unapplied
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.publishing import publish_problem
-from cluster.features.workflows import deadlocks, details, journal, origins, retries, table
+from cluster.features.workflows import (
+    cleanups,
+    deadlocks,
+    details,
+    journal,
+    origins,
+    retries,
+    table,
+)
 from cluster.features.workflows.origin_table import NO_ORIGIN
 from cluster.features.workflows.table import Task
 from cluster.features.workflows.waits import validate_sources
@@ -82,7 +90,11 @@ def begin_attempt(apply: ApplyContext, run: table.RunRow) -> list[Any]:
     begun += [origin.start_revision, has_timers]
     if apply.version < details.CLEAN_STOPS_SINCE:
         return _released_begun(apply.version, begun)
-    return [*begun, journal.take_clean_stop(apply, run)]
+    begun.append(journal.take_clean_stop(apply, run))
+    if apply.version >= cleanups.SINCE:
+        has_cleanups = True
+        begun.append(has_cleanups)
+    return begun
 
 
 begin: Final = journal.under_lease(begin_attempt)
@@ -107,7 +119,7 @@ def step(
     bytes_max = job_tables.result_bytes_max(apply.version)
     if not (isinstance(error, str | None) and (result is None or is_text(result, bytes_max))):
         return malformed(f"workflow.step: expected an error, or {bytes_max} bytes of JSON")
-    call = details.parse(call)
+    call = details.parse(apply, call)
     if isinstance(call, Rejection):
         return call
     entry = journal.open_entry(apply, run, name, "step", will_wait=retry_ms is not None)
@@ -142,6 +154,28 @@ def step(
 
 
 @journal.under_lease
+def cleanup(
+    apply: ApplyContext, run: table.RunRow, name: Any, kind: Any, call: Any
+) -> list[Any] | Rejection:
+    """Apply `workflow.cleanup`: mark an entry that is about to start, and add it if it is new."""
+    if kind not in ("step", "children", "call"):
+        return malformed("workflow.cleanup: expected the kind step, children or call")
+    call = details.parse(apply, call)
+    if isinstance(call, Rejection):
+        return call
+    entry = journal.open_entry(apply, run, name, kind, will_wait=False)
+    if isinstance(entry, Rejection):
+        return entry
+    cleanups.mark(apply, entry)
+    if entry.number < run.next_number:
+        return journal.keep(apply, run, entry, call)
+    response = journal.save(apply, run, entry, READY, call)
+    entry.ended_ms = None
+    table.store(apply.connection, entry)
+    return response
+
+
+@journal.under_lease
 def spawn(
     apply: ApplyContext,
     run: table.RunRow,
@@ -157,7 +191,7 @@ def spawn(
     """
     if not (is_count(total, 1) and total <= CHILDREN_MAX):
         return malformed(f"one map or gather has at most {CHILDREN_MAX} children: split it")
-    call = details.parse(call)
+    call = details.parse(apply, call)
     if isinstance(call, Rejection):
         return call
     entry = journal.open_entry(apply, run, name, "children")

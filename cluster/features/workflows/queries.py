@@ -14,7 +14,7 @@ import apsw
 
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
-from cluster.features.workflows import retries, table
+from cluster.features.workflows import cleanups, retries, table
 from cluster.features.workflows.table import EntryRow
 from pubsub.group_state import deadlines
 from pubsub.group_state.job_tables import JobRow
@@ -26,7 +26,15 @@ from tremula.values.error_types import error_type_of
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import COMPLETED, FAILED, INTERRUPTED_ERROR, run_id_of
 
-_DETAILS: Final = ("fingerprint", "is_in_branch", "position", "interrupted_after_ms", "warning")
+_DETAILS: Final = (
+    "fingerprint",
+    "is_in_branch",
+    "position",
+    "interrupted_after_ms",
+    "warning",
+    "is_cleanup",
+    "swallowed_at",
+)
 
 
 def timeline(
@@ -37,8 +45,9 @@ def timeline(
     queue, job = _job(context, queue, run_id)
     run = table.find_run(connection, job.id) or table.RunRow(job.id)
     rows = connection.execute(
-        f"SELECT {', '.join(_DETAILS)}, e.* FROM workflow_entries AS e"
+        f"SELECT {', '.join(_DETAILS)}, c.run NOT NULL, e.* FROM workflow_entries AS e"
         " LEFT JOIN workflow_entry_details USING(run, number)"
+        " LEFT JOIN workflow_cleanups AS c USING(run, number)"
         " WHERE run = ? AND number > ? ORDER BY number LIMIT ?",
         (job.id, max(after or 0, run.first_number - 1), page_size(limit)),
     )
@@ -56,6 +65,8 @@ def timeline(
         " JOIN consumer_groups AS g ON g.id = group_id WHERE c.id = ?",
         (len(QUEUE_PREFIX) + 1, job.id),
     ).get or (None, None)
+    rule = cleanups.rule_of(connection, job.id)
+    is_compensated = bool(run.has_died) and retries.is_compensated(connection, run)
     query = "SELECT name, count(*) FROM workflow_signals WHERE run = ? GROUP BY name"
     return {
         "queue": queue,
@@ -72,7 +83,8 @@ def timeline(
         "run_id": run_id_of(job.name, job.id, job.unique_key),
         "status": status,
         "deadline_ms": deadline_ms,
-        "is_compensated": bool(run.has_died) and retries.is_compensated(connection, run),
+        "is_compensated": is_compensated or rule.needs_force,
+        "retry_after_cleanup": rule.retry_after_cleanup,
         "waiting": [number for (number,) in waiting],
         "is_redacted": False,
         "entries": entries,
@@ -118,7 +130,8 @@ def _page(rows: Iterable[Any]) -> Iterator[Any]:
 
 def _describe(connection: apsw.Connection, row: Any, offset_ms: int) -> dict[str, Any]:
     details = dict(zip(_DETAILS, row, strict=False))
-    entry = EntryRow(*row[len(_DETAILS) :])
+    is_after_exception, *columns = row[len(_DETAILS) :]
+    entry = EntryRow(*columns)
     failures = [
         {"attempt": attempt, "ended_ms": ended_ms, "error": error}
         for attempt, ended_ms, error in table.unpack_list(entry.failures)
@@ -148,6 +161,8 @@ def _describe(connection: apsw.Connection, row: Any, offset_ms: int) -> dict[str
         "call": None if call is None else _describe_call(call),
         **details,
         "is_in_branch": bool(details["is_in_branch"]),
+        "is_cleanup": bool(details["is_cleanup"]),
+        "is_after_exception": bool(is_after_exception),
     }
 
 

@@ -6,7 +6,7 @@ the dead job is retried, `reopen_fatal_entries` resets these *fatal* entries, an
 
 A failure that the function has *compensated*, by undoing its earlier steps, is repeated only by
 force. Otherwise the run would go on from a state that it has undone, and ship an order that it has
-refunded.
+refunded. A worker can also stop a run until it is forced, whatever a replay would do (cleanups.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import apsw
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
-from cluster.features.workflows import details, journal, table
+from cluster.features.workflows import cleanups, details, journal, table
 from cluster.features.workflows.table import Fatal, RunRow, Task
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.workflows import ENTRIES_WAITING_MAX, JOURNAL_ENTRIES_MAX
@@ -52,17 +52,23 @@ SELECT * FROM workflow_entries WHERE run = ?1 AND due_ms IS NULL AND number IN (
 
 @journal.under_lease
 def abort(
-    apply: ApplyContext, run: RunRow, names: Any, is_compensated: Any = None
+    apply: ApplyContext,
+    run: RunRow,
+    names: Any,
+    is_compensated: Any = None,
+    needs_force: Any = None,
 ) -> bool | Rejection:
     """Apply `workflow.abort`: mark the named entries as fatal.
 
-    An empty list means that the function has ended because the run was cancelled.
+    Without `needs_force`, an empty list means that the run's cancellation has ended the function.
     """
     limit = _fatal_entries_max(apply)
     is_list = isinstance(names, list) and len(names) <= limit
     if not (is_list and all(is_text(name, NAME_BYTES_MAX) for name in names)):
         return malformed(f"workflow.abort: expected at most {limit} names")
-    if not names:
+    if needs_force:
+        cleanups.require_force(apply, run.id)
+    elif not names:
         if not run.cancellation:
             return malformed("the run was not cancelled: raise GiveUp to end it")
         apply.execute("UPDATE jobs SET is_cancelling = 1 WHERE id = ?", (run.id,))
@@ -88,6 +94,7 @@ def _fatal_entries_max(apply: ApplyContext) -> int:
 def force(apply: ApplyContext, run_id: int) -> None:
     """Let the next attempt repeat the fatal entries, even if they were compensated."""
     _mark_all(apply, run_id, Fatal.REPEATABLE)
+    cleanups.force(apply, run_id)
 
 
 def _mark_all(apply: ApplyContext, run_id: int, fatal: Fatal) -> None:

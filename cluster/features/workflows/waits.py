@@ -69,7 +69,7 @@ def wait(
     needs_duration = timeout_ms is not None or not sources
     if needs_duration and not (is_count(timeout_ms) and timeout_ms <= DELAY_MS_MAX):
         return malformed(f"expected a duration of at most {DELAY_MS_MAX} ms")
-    call = details.parse(call)
+    call = details.parse(apply, call)
     if isinstance(call, Rejection):
         return call
     entry = journal.open_entry(apply, run, name, "wait" if sources else "sleep")

@@ -36,7 +36,7 @@ def interrupt(
     durations = (after_ms, 0 if took_ms is None else took_ms)
     if not all(is_count(each) and each <= DELAY_MS_MAX for each in durations):
         return malformed(f"workflow.interrupt: a duration is at most {DELAY_MS_MAX} ms")
-    call = details.parse(call)
+    call = details.parse(apply, call)
     if isinstance(call, Rejection):
         return call
     entry = journal.open_entry(apply, run, name, kind, will_wait=False)

@@ -80,6 +80,7 @@ function entryItem(view, run, entry) {
         ["step", "call"].includes(entry.kind) ? "next attempt" : "until",
         isWaiting && due && `${formatTime(due)}, ${ago(due)}`,
       ],
+      ["handles", entry.is_after_exception && "an exception from outside of steps"],
       ["warning", entry.warning],
       ["received", event?.topic],
       ["children", children && childCounts(view, entry)],

@@ -40,6 +40,12 @@ class CallDetails(NamedTuple):
     is_cleanup: Annotated[bool, Doc("It handles an exception. A cancellation spares its work.")]
     is_cancellable: Annotated[bool, Doc("Its branch has not received the run's cancellation.")]
     receipts: Receipts
+    retry_after_cleanup: Annotated[
+        bool, Doc("The run's first entry records it. With `swallowed`, since entry version 16.")
+    ] = True
+    swallowed: Annotated[
+        list[Count], Doc("The numbers of the entries whose `swallowed_at` is this entry.")
+    ] = []  # noqa: RUF012 (it only declares that the item is optional)
 
 
 class Source(NamedTuple):
@@ -73,6 +79,9 @@ class Begun(NamedTuple):
     ] = False
     has_all_steps: Annotated[
         bool, Doc("Whether every step that was started is recorded. Since entry version 15.")
+    ] = False
+    has_cleanups: Annotated[
+        bool, Doc("Whether `workflow.cleanup` is available. Since entry version 16.")
     ] = False
 
 
@@ -133,6 +142,13 @@ class JournalEntry(TypedDict):
     position: Annotated[int | None, Doc("The order in which the function received the outcomes.")]
     interrupted_after_ms: Annotated[int | None, Doc("Counted from the start of the job's attempt.")]
     warning: str | None
+    is_cleanup: Annotated[bool, Doc("Whether it handles an exception, or is not cancellable.")]
+    is_after_exception: Annotated[
+        bool, Doc("Whether it handles an exception from outside of steps. `force` clears this.")
+    ]
+    swallowed_at: Annotated[
+        int | None, Doc("The number of the entry with which the function went on after that.")
+    ]
 
 
 class Timeline(TypedDict):
@@ -153,6 +169,7 @@ class Timeline(TypedDict):
     status: Annotated[str | None, Doc("What the run has last published, as JSON.")]
     deadline_ms: Time | None
     is_compensated: Annotated[bool, Doc("Whether a retry of this dead run needs `force`.")]
+    retry_after_cleanup: Annotated[bool, Doc("The rule that its first entry has recorded.")]
     waiting: Annotated[list[int], Doc("The numbers of all entries that are waiting.")]
     is_redacted: Annotated[bool, Doc("Whether the caller may not read the event behind the run.")]
     entries: list[JournalEntry]

@@ -117,9 +117,9 @@ class Runtime(ABC):
         """Check whether a timer of the function may cancel the current task."""
         return False
 
-    def is_cleanup_task(self, task: Any) -> bool:
-        """Check whether a task was started to handle an exception, as by a `gather` in `except`."""
-        return False
+    def inherited_error(self, task: Any) -> BaseException | None:
+        """Return the exception that a task was started to handle, as by a `gather` in `except`."""
+        return None
 
     def all_tasks(self) -> Iterable[Any]:
         """Return the function's tasks, and perhaps others."""

@@ -54,7 +54,7 @@ class AsyncioRuntime(LoopRuntime):
         self._shielded: dict[asyncio.Task[Any], None] = {}
         # The tasks whose cancellation `shield` has held back, with their count of cancellations.
         self._deferred: dict[asyncio.Task[Any], int] = {}
-        self._is_cleanup: dict[asyncio.Task[Any], bool] = {}
+        self._inherited: dict[asyncio.Task[Any], BaseException | None] = {}
         self._held: dict[asyncio.Future[Any], BaseException] = {}  # gathers that have yet to raise
         self._has_ended = False
         asyncio_timers.observe(self._loop)
@@ -215,12 +215,12 @@ class AsyncioRuntime(LoopRuntime):
         if _FUNCTION_OF.get() is self and not self._has_ended:  # a task can outlive the function
             super().add_timer(timer)
 
-    def is_cleanup_task(self, task: Any) -> bool:
-        """Return whether another task waits for this one inside `except` or `finally`."""
-        if task not in self._is_cleanup:  # as of its first call
-            ancestors = self.ancestors(task)
-            self._is_cleanup[task] = any(map(introspection.is_handling_exception, ancestors))
-        return self._is_cleanup[task]
+    def inherited_error(self, task: Any) -> BaseException | None:
+        """Return the exception in whose `except` or `finally` another task waits for this one."""
+        if task not in self._inherited:  # as of its first call
+            handled = map(introspection.handled_error, self.ancestors(task))
+            self._inherited[task] = next((each for each in handled if each is not None), None)
+        return self._inherited[task]
 
     def all_tasks(self) -> Iterable[Any]:
         return asyncio.all_tasks()
@@ -297,7 +297,7 @@ class AsyncioRuntime(LoopRuntime):
     def raise_in_root(self, error: BaseException) -> None:
         """Raise an error in the function, by failing the future on which it is blocked."""
         blocker = introspection.blocker_of(self.root)
-        if blocker is not None and not introspection.is_handling_exception(self.root):
+        if blocker is not None and introspection.handled_error(self.root) is None:
             introspection.fail(blocker, error)
 
     def discard_result(self, task: Any) -> None:

@@ -206,9 +206,10 @@ class TrioRuntime(LoopRuntime):
                 del self._deadlines[scope]
         return super().pending_timers()
 
-    def is_cleanup_task(self, task: Any) -> bool:
-        """Return whether a task was started while an exception was being handled."""
-        return task in self._order.tasks and self._order.tasks[task].is_cleanup
+    def inherited_error(self, task: Any) -> BaseException | None:
+        """Return the exception that was being handled when a task was started."""
+        state = self._order.tasks.get(task)
+        return None if state is None else state.inherited_error
 
     def all_tasks(self) -> Iterable[Task]:
         return self._order.tasks

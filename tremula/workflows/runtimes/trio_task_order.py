@@ -33,7 +33,7 @@ class TaskState:
     """The state of one task of the function."""
 
     number: int
-    is_cleanup: bool  # it was started while an exception was being handled
+    inherited_error: BaseException | None  # that was being handled when it was started
     is_in_call: bool = False  # so the scheduler decides when it resumes
 
 
@@ -54,7 +54,7 @@ class TaskOrder:
         _watch_clock()
         _ORDER.set(self)
         task = trio.lowlevel.current_task()
-        self.tasks[task] = TaskState(next(self._numbers), is_cleanup=False)
+        self.tasks[task] = TaskState(next(self._numbers), inherited_error=None)
         await self._drive(task, coroutine)
 
     def adopt(self, task: Task) -> None:
@@ -64,8 +64,8 @@ class TaskOrder:
             return
         if task.parent_nursery.parent_task not in self.tasks:
             return
-        is_cleanup = starter.is_cleanup or sys.exception() is not None
-        self.tasks[task] = TaskState(next(self._numbers), is_cleanup)
+        handled = sys.exception() or starter.inherited_error
+        self.tasks[task] = TaskState(next(self._numbers), handled)
 
         async def run(coroutine: Coroutine[Any, Any, Any]) -> None:
             await self._drive(task, coroutine)

@@ -1,0 +1,91 @@
+"""Remember that a run has cleaned up after an exception that its journal does not explain.
+
+Such an exception comes from the workflow function's own code, so a replay may not raise it again.
+The run would then continue from a state that it has undone. The worker makes the decisions
+(tremula/workflows/cleanups.py), from what these tables hold:
+
+- `workflow_cleanups`: the entries that were started under such an exception;
+- `workflow_cleanup_rules`: the runs that may not continue after that, and those that were stopped.
+
+They contain no data of the run, so nothing in them is redacted or erased.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import apsw
+
+from cluster.core.machine.apply_context import ApplyContext
+from cluster.features.workflows.table import EntryRow
+
+SINCE: Final = 16  # entry version
+
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS workflow_cleanups(
+    run INTEGER NOT NULL,
+    number INTEGER NOT NULL,
+    swallowed_at INTEGER,            -- see JournalEntry
+    PRIMARY KEY(run, number)
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS workflow_cleanup_rules(
+    id INTEGER PRIMARY KEY,          -- of its job
+    retry_after_cleanup INTEGER NOT NULL,
+    needs_force INTEGER NOT NULL     -- no attempt calls the function until a retry is forced
+) STRICT;
+CREATE TRIGGER IF NOT EXISTS workflow_cleanup_deleted AFTER DELETE ON workflow_entries BEGIN
+    DELETE FROM workflow_cleanups WHERE run = old.run AND number = old.number;
+END;
+CREATE TRIGGER IF NOT EXISTS workflow_cleanup_rule_deleted AFTER DELETE ON jobs BEGIN
+    DELETE FROM workflow_cleanup_rules WHERE id = old.id;
+END;
+"""
+
+
+class Rule(NamedTuple):
+    """A row of `workflow_cleanup_rules`. The defaults apply to a run without one."""
+
+    retry_after_cleanup: bool = True
+    needs_force: bool = False
+
+
+def rule_of(connection: apsw.Connection, run_id: int) -> Rule:
+    query = "SELECT retry_after_cleanup, needs_force FROM workflow_cleanup_rules WHERE id = ?"
+    row = connection.execute(query, (run_id,)).get
+    return Rule() if row is None else Rule(*map(bool, row))
+
+
+def forbid_retries(apply: ApplyContext, run_id: int) -> None:
+    """Record that a run may not continue after a cleanup. That outlasts its restarts."""
+    apply.execute("INSERT OR IGNORE INTO workflow_cleanup_rules VALUES(?, 0, 0)", (run_id,))
+
+
+def mark(apply: ApplyContext, entry: EntryRow) -> None:
+    statement = "INSERT OR IGNORE INTO workflow_cleanups VALUES(?, ?, NULL)"
+    apply.execute(statement, (entry.run, entry.number))
+
+
+def mark_swallowed(apply: ApplyContext, entry: EntryRow, numbers: Sequence[int]) -> None:
+    """Record the entry with which the function has gone on after the handler of these entries."""
+    apply.connection.executemany(
+        "UPDATE workflow_cleanups SET swallowed_at = ?"
+        " WHERE run = ? AND number = ? AND swallowed_at IS NULL",
+        [(entry.number, entry.run, number) for number in numbers],
+    )
+
+
+def require_force(apply: ApplyContext, run_id: int) -> None:
+    apply.execute(
+        "INSERT INTO workflow_cleanup_rules VALUES(?, 1, 1)"
+        " ON CONFLICT DO UPDATE SET needs_force = 1",
+        (run_id,),
+    )
+
+
+def force(apply: ApplyContext, run_id: int) -> None:
+    """Let a run continue despite the cleanup that it has done so far."""
+    if apply.version < SINCE:
+        return
+    apply.execute("UPDATE workflow_cleanup_rules SET needs_force = 0 WHERE id = ?", (run_id,))
+    apply.execute("DELETE FROM workflow_cleanups WHERE run = ?", (run_id,))

@@ -1,0 +1,235 @@
+"""Keep a run from continuing after it has cleaned up for an exception of its own code (ADR 0112).
+
+The journal *explains* the failure of a call, a cancellation and a timeout: each replay raises them
+again. Any other exception, such as a `KeyError` between two steps, may be gone in the next attempt.
+The function would then ship the order that its `except` block has refunded.
+
+So a step, a call or a child that handles such an exception is *marked* before it starts. If the
+function goes on after the handler, the exception was *swallowed*, and the mark names the entry that
+follows. A replay has *skipped* a mark unless it makes that call under an exception again, or
+arrives at the following entry. The run's recorded rule says whether it may then go on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from tremula.limits.workflows import RECEIPTS_MAX
+from tremula.runtime import project
+from tremula.runtime.tasks.callables import errors_in
+from tremula.values import hazards
+from tremula.workflows.calls import JournaledCall
+from tremula.workflows.entries import ReplayEntry
+from tremula.workflows.failures import CallHistory, causes_of
+from tremula.workflows.journal import Journal
+from tremula.workflows.runtimes.base import LoopRuntime
+from tremula.workflows.types import LookAhead
+
+BRANCH_WAIT_S: Final = 1.0  # for another task to reach its cleanup in a replay
+BRANCH_SLEEP_S: Final = 5.0  # the same while a task sleeps, if that timer was not recorded
+_POLL_S: Final = 0.02
+
+_SKIPPED: Final = (
+    '"{}" has cleaned up after an exception that this attempt did not raise, so only a forced retry'
+    " continues the run"
+)
+_STOPPED: Final = (
+    "the run has cleaned up after a failure, so only a forced retry continues it. Its earlier"
+    " attempts have the cause"
+)
+_CONTINUED: Final = (
+    "this has cleaned up after an exception, and the run has continued although a replay did not"
+    " raise that exception again"
+)
+_HAZARD: Final = (
+    "a run has continued after it had cleaned up for an exception outside a step, so it may rely on"
+    " work that it has undone: set retry_after_cleanup to false, or give the step harmless=True"
+)
+_HELD: Final = "retry_after_cleanup stays true for this run, until the upgrade to 0.9 is confirmed"
+
+
+def declared_rule(of_workflow: bool | None) -> bool | None:
+    """Return `retry_after_cleanup` as the workflow or else this process sets it, if either does."""
+    if of_workflow is not None:
+        return of_workflow
+    value = project.setting("retry_after_cleanup")
+    return None if value is None else value == "true"
+
+
+def apply_rule(journal: Journal, declared: bool | None) -> None:
+    """Give a new run its rule, or end the attempt of one that waits for a forced retry."""
+    if journal.needs_force:
+        raise journal.attempt.give_up(_STOPPED)
+    if declared is not False or not journal.is_blank:
+        return
+    if journal.begun.has_cleanups:
+        journal.retry_after_cleanup = False
+    else:
+        journal.attempt.warn(_HELD)
+
+
+class _Handler(NamedTuple):
+    """The tasks at the moment of a cleanup call."""
+
+    task: Any
+    waiters: list[Any]
+    all_tasks: set[Any]
+
+
+class Cleanups:
+    """The marks of earlier attempts, and the calls that handle an exception in this one."""
+
+    def __init__(
+        self, journal: Journal, history: CallHistory, look_ahead: LookAhead, *, is_declared: bool
+    ) -> None:
+        """`is_declared` says whether the workflow or this process sets `retry_after_cleanup`."""
+        self._journal = journal
+        self._attempt = journal.attempt
+        self._runtime = journal.attempt.runtime
+        self._history = history
+        self._look_ahead = look_ahead
+        self._is_declared = is_declared
+        marked = [each for each in journal.replay.recorded if each.is_after_exception]
+        self._marked = {each.name for each in marked}
+        self._unreached = {each.name: each for each in marked if each.warning != _CONTINUED}
+        self._errors: dict[JournaledCall, list[BaseException]] = {}  # the unexplained ones
+        self._unswallowed: dict[JournaledCall, _Handler] = {}
+        self._in_cancelled_tasks: list[JournaledCall] = []  # since the last ordinary call
+
+    def opened(self, call: JournaledCall) -> None:
+        """Note which exception a call handles. Hot path."""
+        handled = call.handled_error or call.inherited_error
+        if handled is None:
+            self._in_cancelled_tasks.clear()
+            return
+        self._unreached.pop(call.name, None)
+        if not call.has_side_effects or call.is_harmless:
+            return
+        if any(isinstance(each, self._runtime.cancelled_errors) for each in errors_in(handled)):
+            self._in_cancelled_tasks.append(call)
+        errors = [each for each in _being_handled(handled) if not self._history.explains(each)]
+        if not errors:
+            return
+        self._errors[call] = errors
+        if call.entry is None or call.entry.swallowed_at is None:
+            waiters = list(self._runtime.ancestors(call.task))
+            tasks = {call.task, *self._runtime.all_tasks()}
+            self._unswallowed[call] = _Handler(call.task, waiters, tasks)
+
+    def needs_mark(self, call: JournaledCall) -> bool:
+        is_new = call in self._errors and call.name not in self._marked
+        return is_new and self._journal.begun.has_cleanups
+
+    async def mark(self, call: JournaledCall) -> None:
+        """Record a cleanup before it starts, because its worker may die right after its effect."""
+        earlier = call.entry
+        entry = await call.record("workflow.cleanup", call.name, call.kind)
+        if earlier is None:
+            call.unstarted_entry = entry
+        else:
+            self._journal.entries[call.name] = earlier
+        self._marked.add(call.name)
+
+    async def admit(self, call: JournaledCall) -> None:
+        """Let a call start new work, or end the attempt. Hot path."""
+        if not (self._unreached or self._unswallowed):
+            return
+        if call.handled_error is not None or call.inherited_error is not None:
+            return
+        await self._wait_for_branches(call.task)
+        skipped = self._skipped(call.task)
+        if skipped and not await self._comes_before(skipped):
+            await self._pass(skipped)
+        lineage = [call.task, *self._runtime.ancestors(call.task)]
+        for cleanup, handler in list(self._unswallowed.items()):
+            if len(call.swallowed) < RECEIPTS_MAX and self._follows(lineage, handler):
+                del self._unswallowed[cleanup]
+                if cleanup.entry is not None and cleanup.name in self._marked:
+                    call.swallowed.append(cleanup.entry.number)
+
+    async def admit_end(self) -> None:
+        """Let the function return or restart, or end the attempt."""
+        skipped = [each for each in self._unreached.values() if each.swallowed_at is None]
+        if skipped:
+            await self._pass(skipped)
+
+    def done_for(self, errors: list[BaseException]) -> JournaledCall | None:
+        """Return the first cleanup for an unexplained exception that has ended the function."""
+        unexplained = [each for each in errors if not self._history.explains(each)]
+        if not unexplained:
+            return None
+        escaped = {id(cause) for error in unexplained for cause in causes_of(error)}
+        calls = [call for call, own in self._errors.items() if escaped & set(map(id, own))]
+        for call in calls + self._in_cancelled_tasks:
+            # An earlier attempt may have made the same call at the ordinary end of its block.
+            if call.entry is not None and (call.entry.is_cleanup or call.name in self._marked):
+                return call
+        return None
+
+    def _follows(self, lineage: list[Any], handler: _Handler) -> bool:
+        """Check whether a task, given with its ancestors, runs after a handler, not beside it."""
+        origin = next((task for task in lineage if task in handler.all_tasks), None)
+        if origin is handler.task:
+            return True
+        return origin in handler.waiters and handler.task not in self._runtime.all_tasks()
+
+    def _skipped(self, task: Any) -> list[ReplayEntry]:
+        """Return the unreached marks, except where the replay has rejoined the journal."""
+        replay = self._journal.replay
+        tasks = [task, *self._runtime.ancestors(task)]
+        ahead = {e.number for e in replay.unreached.values() if replay.is_ahead_of(e, tasks)}
+        marks = self._unreached.values()
+        return [each for each in marks if each.swallowed_at is None or each.swallowed_at in ahead]
+
+    async def _wait_for_branches(self, task: Any) -> None:
+        """Give the tasks that are blocked outside of calls the time to reach their cleanup."""
+        runtime = self._runtime
+        if not (isinstance(runtime, LoopRuntime) and self._journal.replay.has_branches):
+            return
+        wait_s = BRANCH_WAIT_S if runtime.next_timer() is None else BRANCH_SLEEP_S
+        ends_at = runtime.now() + wait_s
+        while self._skipped(task) and runtime.now() < ends_at:
+            await runtime.sleep(_POLL_S)
+            self._attempt.check()
+
+    async def _comes_before(self, skipped: list[ReplayEntry]) -> bool:
+        """Check whether a deploy has added the new call ahead of fallbacks that are yet to come."""
+        if any(each.swallowed_at is None for each in skipped):
+            return False
+        unreached = self._journal.replay.unreached.values()
+        earlier = {e.name for e in unreached if e.number < skipped[0].number and not e.is_cleanup}
+        return bool(earlier and await self._look_ahead(earlier))
+
+    async def _pass(self, skipped: list[ReplayEntry]) -> None:
+        """Stop the run, or report that it continues."""
+        journal = self._journal
+        if not (journal.retry_after_cleanup and self._report_hazard()):
+            await journal.send_notes(with_receipts=True)
+            await self._attempt.send("workflow.abort", [], True, True)
+            raise self._attempt.give_up(_SKIPPED.format(skipped[0].name))
+        for entry in skipped:
+            self._unreached.pop(entry.name, None)
+            journal.warn(entry.name, _CONTINUED)
+        await journal.send_notes()
+
+    def _report_hazard(self) -> bool:
+        """Return False if `strict` refuses it. A rule that is set, or recorded against it, wins."""
+        try:
+            hazards.report("continued_after_cleanup", _HAZARD, only_warns=self._is_declared)
+        except hazards.HazardError:  # the function would take it for a reason to clean up
+            return False
+        return True
+
+
+def _being_handled(handled: BaseException) -> Iterator[BaseException]:
+    """Yield an exception, and those in whose handlers it was raised."""
+    pending = list(errors_in(handled))
+    seen: set[int] = set()
+    while pending:
+        error = pending.pop()
+        if id(error) not in seen:
+            seen.add(id(error))
+            yield error
+            if isinstance(error, Exception):  # a cancellation may have hit a step's own handler
+                pending += errors_in(error.__context__)
