@@ -46,6 +46,15 @@ def is_gather(future: asyncio.Future[Any]) -> bool:
     return hasattr(future, "_children")
 
 
+def children_of(gather: Any) -> list[asyncio.Future[Any]]:
+    return list(gather._children)
+
+
+def is_unretrieved(future: asyncio.Future[Any]) -> bool:
+    """Check whether a task has an exception that nothing has awaited or asked for."""
+    return bool(future._log_traceback)
+
+
 def was_cancelled(gather: Any) -> bool:
     """Check whether a `gather` has passed a cancellation on to its tasks."""
     return bool(gather._cancel_requested)
@@ -132,7 +141,12 @@ async def _probe() -> None:
     _expect("the callback of gather", lambda: gathered in waiters_of(blocker))
     blocker.set_result(None)
     await gathered
-    _expect("_GatheringFuture._children", lambda: is_gather(gathered))
+    _expect("_GatheringFuture._children", lambda: children_of(gathered) == [blocker])
+    failed = asyncio.get_running_loop().create_future()
+    failed.set_exception(LookupError())
+    _expect("Future._log_traceback", lambda: is_unretrieved(failed))
+    failed.exception()
+    _expect("Future._log_traceback", lambda: not is_unretrieved(failed))
 
     errors: list[BaseException] = []
     held = asyncio.gather(asyncio.get_running_loop().create_future())

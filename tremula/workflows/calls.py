@@ -52,6 +52,11 @@ class JournaledCall(ABC):
         """Whether it must not start here, because sync code was interrupted in this process."""
         return False
 
+    @property
+    def can_fail_unattended(self) -> bool:
+        """Whether its work goes on in a dead run, and a failure of that work would be raised."""
+        return False
+
     def is_registered(self, entry: ReplayEntry) -> bool:
         """Check whether a waiting entry is all that this call needs."""
         return True

@@ -45,6 +45,11 @@ class ChildrenCall(JournaledCall):
         self._result_type = result_type
         self._return_exceptions = return_exceptions
 
+    @property
+    def can_fail_unattended(self) -> bool:
+        is_waiting = self.entry is not None and self.entry.state == WAITING
+        return is_waiting and not self._return_exceptions
+
     def is_registered(self, entry: ReplayEntry) -> bool:
         return entry.children is not None and entry.children["started"] == entry.children["total"]
 

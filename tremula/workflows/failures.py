@@ -10,9 +10,11 @@ exceptions that have no culprit.
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import dropwhile, takewhile
-from typing import Final
+from math import inf
+from typing import Any, Final
 
 from tremula.lazy_imports import trio
 from tremula.limits.workflows import ENTRIES_WAITING_MAX, JOURNAL_ENTRIES_MAX
@@ -42,6 +44,7 @@ class CallHistory:
         ] = {}  # in order, with the number of calls opened by then
         # The calls whose task was cancelled, if only cleanup calls have begun since.
         self.cancelled: list[JournaledCall] = []
+        self._waiters: dict[Any, None] = {}  # the tasks and futures around failed calls of branches
 
     def opened(self, call: JournaledCall) -> None:
         self._opened.append(call)
@@ -55,6 +58,8 @@ class CallHistory:
             cancellations = self._runtime.cancelled_errors
             if any(isinstance(each, cancellations) for each in errors_in(error)):
                 self.cancelled.append(call)
+            elif call.is_in_branch and isinstance(error, Exception):
+                self._waiters |= dict.fromkeys([call.task, *self._runtime.ancestors(call.task)])
 
     def explains(self, error: BaseException) -> bool:
         """Check whether an exception follows from the journal, so that each replay raises it."""
@@ -66,29 +71,77 @@ class CallHistory:
         return bool(self.cancelled) and (isinstance(error, cancellations) or _is_timeout(error))
 
     def culprits(self, errors: list[BaseException]) -> list[JournaledCall]:
-        """Return the calls that have led to these errors, and those that they have interrupted."""
-        causes = [cause for error in errors for cause in causes_of(error)]
-        failed = {cause.step for cause in causes if isinstance(cause, StepFailed)}
-        if failed:
-            since = dropwhile(lambda call: call.name not in failed, self._closed)
-            return [call for call in since if call.name in failed or _is_interrupted(call)]
-        # No step has failed, so blame the last consecutive calls that were interrupted. After a
-        # timeout, skip any calls that have followed them.
+        """Return the calls that have led to these errors, and those that they have interrupted.
+
+        That includes the failures of other branches, which the function would get next.
+        """
+        causes = _all_causes(errors)
+        failed = _names_of(causes)
+        blamed = set() if failed else set(self._last_interrupted(causes))
+        failed |= self._dropped_beside(causes)
+        since = dropwhile(lambda call: call.name not in failed, self._closed)
+        for call in since:
+            if call.name in failed or _is_interrupted(call) or call.can_fail_unattended:
+                blamed.add(call)
+        return [call for call in self._closed if call in blamed]
+
+    def _last_interrupted(self, causes: list[BaseException]) -> Iterator[JournaledCall]:
+        """Yield the last consecutive calls that were interrupted. After a timeout, skip any calls
+        that have followed them."""
         latest: Iterator[JournaledCall] = reversed(self._closed)
         if any(map(_is_timeout, causes)):
             latest = dropwhile(lambda call: not _is_interrupted(call), latest)
-        return list(takewhile(_is_interrupted, latest))[::-1]
+        return takewhile(_is_interrupted, latest)
 
-    def compensation_for(self, failed: JournaledCall) -> JournaledCall | None:
-        """Return the first step or child with which the function has reacted to a failure."""
-        opened = self._closed[failed]
-        siblings = {call.task for call in self._opened[:opened] if call.is_in_branch}
-        siblings.discard(failed.task)
-        for call in self._opened[opened:]:
+    def _dropped_beside(self, causes: list[BaseException]) -> set[str]:
+        """Return the names of the calls whose failure has ended only their own branch.
+
+        Those of a `gather` count if its own exception does. Others count if they were concurrent
+        with a branch that has failed, and so are not the old failure of a background task.
+        """
+        drops = [each for each in map(self._runtime.dropped_by, self._waiters) if each is not None]
+        concurrent = self._closed_beside(_names_of(causes))
+        found: list[BaseException] = []
+        hidden_by: dict[int, list[BaseException]] = defaultdict(list)
+        for drop in drops:
+            dropped = _all_causes(drop.errors)
+            if drop.raised_instead is None:
+                found += [each for each in dropped if _names_of([each]) & concurrent]
+            for raised in errors_in(drop.raised_instead):
+                hidden_by[id(raised)] += dropped
+        pending = causes + found
+        while pending:  # gathers can be nested
+            hidden = hidden_by.pop(id(pending.pop()), [])
+            found += hidden
+            pending += hidden
+        return _names_of(found)
+
+    def _closed_beside(self, names: set[str]) -> set[str]:
+        """Return the names of the calls that have ended since a branch of these calls began."""
+        tasks = {call.task for call in self._closed if call.name in names and call.is_in_branch}
+        before = len(list(takewhile(lambda call: call.task not in tasks, self._opened)))
+        return {call.name for call, opened in self._closed.items() if opened > before}
+
+    def compensation_for(self, culprits: list[JournaledCall]) -> JournaledCall | None:
+        """Return the first step or child with which the function has reacted to any of them."""
+        first = self._closed[culprits[0]]
+        siblings = {call.task for call in self._opened[:first] if call.is_in_branch}
+        failed = [culprits[0], *(each for each in culprits if not _is_interrupted(each))]
+        failed_at = {call.task: self._closed[call] for call in reversed(failed)}
+        for position, call in enumerate(self._opened[first:], first):
             has_run = call.has_side_effects and call.entry and call.entry.state == COMPLETED
-            if has_run and not call.is_harmless and (call.is_cleanup or call.task not in siblings):
+            is_beside = call.task in siblings and position < failed_at.get(call.task, inf)
+            if has_run and not call.is_harmless and (call.is_cleanup or not is_beside):
                 return call
         return None
+
+
+def _all_causes(errors: list[BaseException]) -> list[BaseException]:
+    return [cause for error in errors for leaf in errors_in(error) for cause in causes_of(leaf)]
+
+
+def _names_of(errors: list[BaseException]) -> set[str]:
+    return {each.step for each in errors if isinstance(each, StepFailed)}
 
 
 def _is_interrupted(call: JournaledCall) -> bool:
@@ -143,7 +196,7 @@ async def abort(
         raise attempt.stop(Snooze())
 
     culprits = history.culprits(errors)
-    compensation = history.compensation_for(culprits[0]) if culprits else None
+    compensation = history.compensation_for(culprits) if culprits else None
     final = [str(each) for each in errors if isinstance(each, StepFailed | GiveUp)]
     timeouts = [error_text(each) for each in errors if _is_timeout(each)]
     has_timed_out = bool(timeouts) and _is_timeout_recorded(journal, history.cancelled)

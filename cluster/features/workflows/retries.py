@@ -25,6 +25,8 @@ from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import COMPLETED, FAILED, READY, TIMER_PREFIX, WAITING
 
+WAITING_CHILDREN_SINCE: Final = 16  # entry version
+
 # A timer is an entry for a timeout of the function's event loop. `position` is the order in which
 # the function received the outcomes of its entries.
 _FATAL_TIMERS: Final = f"""
@@ -83,6 +85,12 @@ def abort(
         " WHERE run = ? AND restarts = ? AND name = ? AND state = ?",
         [(fatal, run.id, run.restarts, name, FAILED) for name in names],
     )
+    if apply.version >= WAITING_CHILDREN_SINCE:  # they go on, and may fail before the retry
+        apply.connection.executemany(
+            "UPDATE workflow_entries SET is_fatal = ?"
+            " WHERE run = ? AND restarts = ? AND name = ? AND state = ? AND kind = 'children'",
+            [(fatal, run.id, run.restarts, name, WAITING) for name in names],
+        )
     return True
 
 
@@ -129,6 +137,12 @@ def reopen_fatal_entries(apply: ApplyContext, run: RunRow) -> None:
         return
     if is_compensated(apply.connection, run):
         return
+    if apply.version >= WAITING_CHILDREN_SINCE:
+        apply.execute(
+            "UPDATE workflow_entries SET is_fatal = ?"
+            " WHERE run = ? AND is_fatal AND kind = 'children' AND state != ?",
+            (Fatal.NO, run.id, FAILED),
+        )
     for entry in _fatal_entries(apply, run):
         _reopen(apply, entry)
         details.set_detail(apply, run, entry.name, "position", None)

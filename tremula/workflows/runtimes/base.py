@@ -65,6 +65,13 @@ class RunningStep:
         return TimeoutError(f"the step did not end within its timeout of {self.timeout_s:g} s")
 
 
+class Dropped(NamedTuple):
+    """Exceptions that have ended their tasks, and were never raised in a task that waited."""
+
+    errors: list[BaseException]
+    raised_instead: BaseException | None  # by their `gather`, unless that was cancelled
+
+
 class Runtime(ABC):
     """The event loop or thread in which one attempt of a run executes."""
 
@@ -128,6 +135,10 @@ class Runtime(ABC):
     def ancestors(self, task: Any) -> Iterable[Any]:
         """Return the tasks that wait for a task, directly or through others."""
         return ()
+
+    def dropped_by(self, waiter: Any) -> Dropped | None:
+        """Return the exceptions that a task, or one of its `ancestors`, has not passed on."""
+        return None
 
 
 class LoopEvent(Protocol):

@@ -26,6 +26,7 @@ from tremula.workflows.pending import PendingCall
 from tremula.workflows.runtimes import asyncio_timers
 from tremula.workflows.runtimes.base import (
     Branch,
+    Dropped,
     LoopEvent,
     LoopRuntime,
     LoopTimer,
@@ -237,6 +238,18 @@ class AsyncioRuntime(LoopRuntime):
                         pending.append(waiter)
                     yield waiter
 
+    def dropped_by(self, waiter: Any) -> Dropped | None:
+        """A `gather` raises only its first exception, and a task's own may never be awaited."""
+        if not introspection.is_gather(waiter):
+            is_dropped = introspection.is_unretrieved(waiter)
+            return Dropped([waiter.exception()], None) if is_dropped else None
+        raised = _error_of(waiter)
+        if raised is None:
+            return None
+        errors = map(_error_of, introspection.children_of(waiter))
+        others = [each for each in errors if each is not None and each is not raised]
+        return Dropped(others, None if isinstance(raised, asyncio.CancelledError) else raised)
+
     def role_of(self, task: Any) -> TaskRole:
         """Return whether the root awaits a task, a failed `gather` has left it, or neither."""
         ancestors = [task, *self.ancestors(task)]
@@ -309,6 +322,10 @@ def _context_for(runtime: AsyncioRuntime | None) -> Context:
     context = copy_context()
     context.run(_FUNCTION_OF.set, runtime)
     return context
+
+
+def _error_of(future: asyncio.Future[Any]) -> BaseException | None:
+    return future.exception() if future.done() and not future.cancelled() else None
 
 
 def _expire(timeout: asyncio.Timeout) -> None:
