@@ -25,6 +25,7 @@ SUBJECT_FOLDERS = {
     "hooks/execution/handovers",
     "simulation/derived",
     "simulation/mutants",
+    "tremula/workflows/failures",
 }
 
 _TIER = r"mark\.(slow|full)"

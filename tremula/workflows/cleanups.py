@@ -21,7 +21,7 @@ from tremula.runtime.tasks.callables import errors_in
 from tremula.values import hazards
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.entries import ReplayEntry
-from tremula.workflows.failures import CallHistory, causes_of
+from tremula.workflows.failures import CallHistory
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import LoopRuntime
 from tremula.workflows.types import LookAhead
@@ -159,7 +159,7 @@ class Cleanups:
         unexplained = [each for each in errors if not self._history.explains(each)]
         if not unexplained:
             return None
-        escaped = {id(cause) for error in unexplained for cause in causes_of(error)}
+        escaped = set(map(id, self._history.causes(unexplained)))
         calls = [call for call, own in self._errors.items() if escaped & set(map(id, own))]
         for call in calls + self._in_cancelled_tasks:
             # An earlier attempt may have made the same call at the ordinary end of its block.

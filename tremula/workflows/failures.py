@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import dropwhile, takewhile
 from math import inf
 from typing import Any, Final
@@ -22,7 +22,7 @@ from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.calls.tracebacks import error_line, error_text
 from tremula.runtime.tasks.callables import errors_in
 from tremula.workflows.calls import JournaledCall
-from tremula.workflows.entries import COMPLETED
+from tremula.workflows.entries import COMPLETED, FAILED
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import Runtime
 from tremula.workflows.types import RunCancelled, StepFailed
@@ -44,6 +44,7 @@ class CallHistory:
         ] = {}  # in order, with the number of calls opened by then
         # The calls whose task was cancelled, if only cleanup calls have begun since.
         self.cancelled: list[JournaledCall] = []
+        self._declared: dict[int, tuple[BaseException, StepFailed]] = {}  # by the first one's id
         self._waiters: dict[Any, None] = {}  # the tasks and futures around failed calls of branches
 
     def opened(self, call: JournaledCall) -> None:
@@ -58,12 +59,36 @@ class CallHistory:
             cancellations = self._runtime.cancelled_errors
             if any(isinstance(each, cancellations) for each in errors_in(error)):
                 self.cancelled.append(call)
-            elif call.is_in_branch and isinstance(error, Exception):
-                self._waiters |= dict.fromkeys([call.task, *self._runtime.ancestors(call.task)])
+            elif isinstance(error, Exception):
+                self._note_failure(call, error)
+
+    def _note_failure(self, call: JournaledCall, error: Exception) -> None:
+        entry = call.entry
+        if entry is not None and entry.state == FAILED and not isinstance(error, StepFailed):
+            self._declared[id(error)] = (error, StepFailed(call.name, entry.error or ""))
+        if call.is_in_branch:
+            self._waiters |= dict.fromkeys([call.task, *self._runtime.ancestors(call.task)])
+
+    def as_failure(self, error: BaseException) -> BaseException:
+        """Return the `StepFailed` that a step's declared exception stands for, or else `error`."""
+        declared = self._declared.get(id(error))
+        return error if declared is None else declared[1]
+
+    def causes(self, errors: Iterable[BaseException]) -> list[BaseException]:
+        """Return some errors and what led to them, back to the nearest failed steps."""
+        found: dict[int, BaseException] = {}
+        pending = [leaf for error in errors for leaf in errors_in(error)]
+        while pending:
+            error = self.as_failure(pending.pop())
+            if id(error) not in found:
+                found[id(error)] = error
+                if isinstance(error, Exception) and not isinstance(error, StepFailed):
+                    pending += errors_in(error.__cause__ or error.__context__)
+        return list(found.values())
 
     def explains(self, error: BaseException) -> bool:
         """Check whether an exception follows from the journal, so that each replay raises it."""
-        if isinstance(error, StepFailed | RunCancelled):
+        if isinstance(self.as_failure(error), StepFailed | RunCancelled):
             return True
         cancellations = self._runtime.cancelled_errors
         if isinstance(error, TimeoutError):  # of asyncio, as opposed to that of a socket
@@ -75,7 +100,7 @@ class CallHistory:
 
         That includes the failures of other branches, which the function would get next.
         """
-        causes = _all_causes(errors)
+        causes = self.causes(errors)
         failed = _names_of(causes)
         blamed = set() if failed else set(self._last_interrupted(causes))
         failed |= self._dropped_beside(causes)
@@ -104,11 +129,11 @@ class CallHistory:
         found: list[BaseException] = []
         hidden_by: dict[int, list[BaseException]] = defaultdict(list)
         for drop in drops:
-            dropped = _all_causes(drop.errors)
+            dropped = self.causes(drop.errors)
             if drop.raised_instead is None:
                 found += [each for each in dropped if _names_of([each]) & concurrent]
             for raised in errors_in(drop.raised_instead):
-                hidden_by[id(raised)] += dropped
+                hidden_by[id(self.as_failure(raised))] += dropped
         pending = causes + found
         while pending:  # gathers can be nested
             hidden = hidden_by.pop(id(pending.pop()), [])
@@ -136,10 +161,6 @@ class CallHistory:
         return None
 
 
-def _all_causes(errors: list[BaseException]) -> list[BaseException]:
-    return [cause for error in errors for leaf in errors_in(error) for cause in causes_of(leaf)]
-
-
 def _names_of(errors: list[BaseException]) -> set[str]:
     return {each.step for each in errors if isinstance(each, StepFailed)}
 
@@ -158,14 +179,6 @@ def _is_timeout_recorded(journal: Journal, cancelled: list[JournaledCall]) -> bo
         return False
     has_fired = any(map(journal.replay.was_received, journal.replay.timers.values()))
     return has_fired or any(map(_is_interrupted, cancelled))
-
-
-def causes_of(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error and what led to it, back to the nearest failed steps."""
-    yield error
-    if isinstance(error, Exception) and not isinstance(error, StepFailed):
-        for cause in errors_in(error.__cause__ or error.__context__):
-            yield from causes_of(cause)
 
 
 def _original_error(journal: Journal, errors: list[BaseException]) -> BaseException:
@@ -195,6 +208,7 @@ async def abort(
         await attempt.send("workflow.abort", [])
         raise attempt.stop(Snooze())
 
+    errors = list(map(history.as_failure, errors))
     culprits = history.culprits(errors)
     compensation = history.compensation_for(culprits) if culprits else None
     final = [str(each) for each in errors if isinstance(each, StepFailed | GiveUp)]

@@ -122,7 +122,8 @@ class Run:
     ) -> Pending[Any]:
         """Call a function until it succeeds, and commit its result and effects together.
 
-        Raises StepFailed after its last attempt, or immediately if it raises GiveUp.
+        Raises StepFailed after its last attempt, or immediately if it raises GiveUp. An exception
+        that `raises` declares is recorded, and raised with its own class.
         """
         name = self._names.assign(name)
         check_cancellation = self._execution.scheduler.check_cancellation

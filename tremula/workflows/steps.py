@@ -20,7 +20,7 @@ from tremula.effects import Effect
 from tremula.jobs.backoff import Backoff, Retries
 from tremula.jobs.options import parse_job_options
 from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
-from tremula.runtime.api.exceptions import GiveUp, Stopped, retry_delay_ms
+from tremula.runtime.api.exceptions import GiveUp, Retry, Stopped, retry_delay_ms
 from tremula.runtime.calls import results
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.tasks import causes
@@ -28,9 +28,10 @@ from tremula.runtime.tasks.callables import NotRun, is_async
 from tremula.runtime.tasks.tracing import Span
 from tremula.values import read_sets, zoned_json
 from tremula.values.encoding import shorten
-from tremula.workflows import fingerprints
+from tremula.workflows import declared_errors, fingerprints
 from tremula.workflows.attempt import REFUSALS, log
 from tremula.workflows.calls import JournaledCall
+from tremula.workflows.declared_errors import DeclaredErrors
 from tremula.workflows.entries import COMPLETED, FAILED, WAITING, ReplayEntry
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import RunningStep, StepStopped
@@ -66,7 +67,7 @@ def parse_options(options: StepOptions) -> RetryPolicy:
     if unknown:
         raise TypeError(
             f'a step has no option "{min(unknown)}", only max_attempts, backoff, timeout,'
-            " cancellable and harmless: pass keyword arguments with functools.partial"
+            " cancellable, harmless and raises: pass keyword arguments with functools.partial"
         )
     retries = {name: value for name, value in options.items() if name in _RETRY_OPTIONS}
     return RetryPolicy(**parse_job_options(retries, "", b"") or {})
@@ -93,6 +94,7 @@ class StepCall(JournaledCall):
         self._policy = parse_options(options)
         self.is_cleanup |= not options.get("cancellable", True)
         self.is_harmless = options.get("harmless", False)
+        self._declared = DeclaredErrors(options["raises"]) if "raises" in options else None
         self._check_cancellation = check_cancellation
         self._context = context
         self._conflicts = 0
@@ -145,19 +147,25 @@ class StepCall(JournaledCall):
         )
         effects: list[Effect] = []
         token = causes.CURRENT.set(transaction.hook)
+        has_returned = False
         try:
             returned = await self._call_function(number, running, transaction)
+            has_returned = True
             result, effects = results.split(returned, self._result_type)
             transaction.prepare()
         except (Exception, SystemExit) as error:
             transaction.close([])
+            declared = None if has_returned or running.should_stop else self._class_of(error)
             if isinstance(error, GiveUp | NotRun):
                 retry_ms = None
             elif not running.should_stop and self._may_be_victim():
                 log.warning('step "%s" runs again in another process', self.name, exc_info=error)
                 return
             is_final = retry_ms is None and not running.should_stop
-            if is_final and await self._were_stale(transaction.reads):
+            if (is_final or declared) and await self._were_stale(transaction.reads):
+                return
+            if declared is not None:
+                await self._record_declared(error, declared)
                 return
             if not isinstance(error, StepStopped):
                 job_id = self.attempt.job_id
@@ -182,6 +190,32 @@ class StepCall(JournaledCall):
                 await self._record(error=f"GiveUp: the result cannot be stored: {error.message()}")
                 return
             await self._record(error=f"effects refused: {error.message()}", retry_ms=retry_ms)
+
+    def _class_of(self, error: BaseException) -> type[Exception] | None:
+        """Return the declared class of an exception from the step's function, if it has one."""
+        if self._declared is None or isinstance(error, Retry | NotRun):
+            return None
+        return self._declared.class_of(error)
+
+    async def _record_declared(self, error: BaseException, kind: type[Exception]) -> None:
+        """Record a final failure, whose result is the exception. Older workers ignore that."""
+        self.attempt.step_errors[self.name] = error
+        try:
+            stored = declared_errors.encode(error, kind)
+        except Exception as problem:  # properties and validators may raise anything
+            reason = f"GiveUp: the exception cannot be stored: {problem}. It was {_describe(error)}"
+            await self._record(error=reason)
+            return
+        await self._record(result=stored, error=_describe(error))
+
+    def _declared_error(self, entry: ReplayEntry) -> Exception | None:
+        if self._declared is None or entry.result is None:
+            return None
+        try:
+            return self._declared.decode(entry.result)
+        except Exception as mismatch:
+            reason = f'the exception of "{self.name}" does not fit its class: {mismatch}'
+            raise self.attempt.give_up(reason) from None
 
     def _is_interruptible(self) -> bool:
         """Check whether a cancellation, another branch or a timeout can end the step early."""
@@ -292,7 +326,8 @@ class StepCall(JournaledCall):
 
     async def result(self, entry: ReplayEntry) -> Any:
         if entry.state == FAILED:
-            raise StepFailed(self.name, entry.error or "")
+            declared = self._declared_error(entry)
+            raise StepFailed(self.name, entry.error or "") if declared is None else declared
         if entry.result is None:
             return None
         data = zoned_json.loads(entry.result)

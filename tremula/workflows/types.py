@@ -51,6 +51,8 @@ class StepOptions(TypedDict, total=False):
     """False leaves a cancellation of the run to the next call."""
     harmless: bool
     """True declares that it undoes nothing, so the run may continue after it ran as cleanup."""
+    raises: type[Exception] | tuple[type[Exception], ...]
+    """Exceptions that end the step at once, and that `run.step` raises in place of `StepFailed`."""
 
 
 class WaitOptions(TypedDict, total=False):

@@ -210,7 +210,9 @@ def _details(entry: dict[str, Any]) -> Iterator[str]:
     if event := entry["event"]:
         yield f"received {event['topic']}: {_format(event['content'])}"
     if entry["result"] is not None:
-        label = "reason and details" if _is_declined(entry) else "result"
+        label = "exception" if (entry["kind"], entry["state"]) == ("step", "failed") else "result"
+        if _is_declined(entry):
+            label = "reason and details"
         yield f"{label}: {_format(entry['result'])}"
     if children := entry["children"]:
         yield "{completed:,} of {total:,} completed, {failed:,} failed".format_map(children)

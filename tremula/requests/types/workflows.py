@@ -126,7 +126,10 @@ class JournalEntry(TypedDict):
     started_ms: Time
     ended_ms: Time | None
     due_ms: Annotated[Time | None, Doc("The end of a sleep, a timeout or a backoff.")]
-    result: Annotated[str | None, Doc("As JSON. A declined call has `[reason, details]`.")]
+    result: Annotated[
+        str | None,
+        Doc("As JSON. A declined call has `[reason, details]`, and a step its declared exception."),
+    ]
     error: Annotated[str | None, Doc("The last error, unless the entry has completed.")]
     error_type: Annotated[str | None, Doc("The class name of that error's exception.")]
     is_interrupted: Annotated[bool, Doc("Whether it has failed because its task was cancelled.")]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster
-from tests.tremula.workflows import gathering_flows
-from tests.tremula.workflows.gathering_flows import COUNT, together
+from tests.tremula.workflows.failures import gathering_flows
+from tests.tremula.workflows.failures.gathering_flows import COUNT, together
 from tests.tremula.workflows.workers import LONG, fails
 
 pytestmark = pytest.mark.slow

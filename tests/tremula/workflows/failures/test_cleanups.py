@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster
-from tests.tremula.workflows import undoing_flows
-from tests.tremula.workflows.undoing_flows import FIXED, blocking, lenient, order
+from tests.tremula.workflows.failures import undoing_flows
+from tests.tremula.workflows.failures.undoing_flows import FIXED, blocking, lenient, order
 from tests.tremula.workflows.workers import LONG, fails
 from tremula import TrioClient, workflow
 
