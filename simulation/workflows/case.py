@@ -30,6 +30,7 @@ CALLED: Final = "flows.called"
 FAILED: Final = "failed"
 CANCELLED: Final = "cancelled"
 INTERRUPTED: Final = "interrupted"
+STOPPED: Final = "stopped"  # the run is dead after the cleanup for a `Bug`
 
 
 class StatementOutcome(NamedTuple):
@@ -50,10 +51,12 @@ class Activity(NamedTuple):
 class Case:
     """The record of one run. It outlives the run's workers, and so sees all attempts."""
 
-    def __init__(self, seed: int, runtime: str, *, has_calls: bool = False) -> None:
+    def __init__(
+        self, seed: int, runtime: str, *, has_calls: bool = False, has_bugs: bool = False
+    ) -> None:
         self.id = f"{runtime}-{seed}"
         self.runtime = runtime
-        self.program = generate(seed, runtime, has_calls=has_calls)
+        self.program = generate(seed, runtime, has_calls=has_calls, has_bugs=has_bugs)
         self.job_id = 0  # until the start is acknowledged
         self.attempts: dict[int, list[StatementOutcome]] = {}  # by fencing token
         self.activity: list[Activity] = []

@@ -8,7 +8,7 @@ something will interrupt it, so every program ends.
 `_Generator.program` draws a body of calls, branches, timeouts and `Try` blocks. It then adds one of
 four scenarios:
 
-- `return`: the run completes.
+- `return`: the run completes, or usually meets a `Bug` first.
 - `cancel`: the client cancels the run, which then cleans up.
 - `retry`: a step fails until the run is dead, and the client retries the run.
 - `deploy`: the code is replaced during a wait. Only the new code has the `Patched` steps.
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from dataclasses import replace
 from math import inf
 from random import Random
 from typing import Any, Final
@@ -26,6 +27,7 @@ from simulation.workflows.programs import (
     MAX_ATTEMPTS,
     Block,
     Branches,
+    Bug,
     Call,
     Children,
     Patched,
@@ -43,13 +45,16 @@ DEPTH_MAX: Final = 2  # of nested branches
 MAIN: Final = "main"  # the channel of the function's own task
 
 
-def generate(seed: int, runtime: str, *, has_calls: bool) -> WorkflowProgram:
-    """Return a program for "asyncio", "trio" or "sync". `has_calls` allows calls to a hook."""
+def generate(seed: int, runtime: str, *, has_calls: bool, has_bugs: bool) -> WorkflowProgram:
+    """Return a program for "asyncio", "trio" or "sync".
+
+    `has_calls` allows calls to a hook, and `has_bugs` exceptions outside of steps.
+    """
     kinds = Random(seed)
     share = kinds.choice([0, 0.4, 0.8]) if has_calls else 0
-    return _Generator(
-        Random(f"{runtime}/{seed}"), runtime, lambda: kinds.random() < share
-    ).program()
+    return _Generator(Random(f"{runtime}/{seed}"), runtime, lambda: kinds.random() < share).program(
+        has_bugs=has_bugs
+    )
 
 
 class _Generator:
@@ -61,7 +66,7 @@ class _Generator:
         self._numbers = itertools.count(1)
         self._restarts = 0
 
-    def program(self) -> WorkflowProgram:
+    def program(self, *, has_bugs: bool) -> WorkflowProgram:
         earlier: tuple[Block, ...] = ()  # the part before the run restarts itself, if any
         if self._chance(0.2):
             earlier = (self._block(MAIN, depth=1),)
@@ -73,6 +78,11 @@ class _Generator:
         match self._random.choice(["return", "cancel", "cancel", "retry", "deploy"]):
             case "cancel":
                 return self._cancelled(earlier, body)
+            case "return" if has_bugs and self._chance(0.9):
+                bug = self._bug()
+                body += (bug,)
+                if bug.stops_run:
+                    return WorkflowProgram((*earlier, body), "dead")
             case "retry":
                 broken = self._new_step(self._name("broken"), self._duration_s(), needs_repair=True)
                 failing = self._beside((broken,), self._calls(MAIN))
@@ -86,6 +96,24 @@ class _Generator:
                 body = (first, self._step(), *body, replaced, Patched(self._step("patch")))
         body += (self._step(), self._sleep())
         return WorkflowProgram((*earlier, body), "completed")
+
+    def _bug(self) -> Bug:
+        ending = self._random.choice(
+            ["escapes", "harmless", "killed", "killed unrecorded", "swallowed", "swallowed"]
+        )
+        cleanup: Step | Children = self._new_step(self._name("refund"), 0.2)
+        if ending == "killed unrecorded":
+            cleanup = Step(cleanup.name, 0.2)
+        elif ending != "harmless" and self._chance(0.2):
+            cleanup = Children(cleanup.name, ("return",))
+        rest = None if ending == "swallowed" and self._chance(0.6) else self._step("ship")
+        bug = Bug(cleanup, rest, self._step(), ending, is_finally=self._chance(0.3))
+        if not (self._is_async and self._chance(0.5)):
+            return bug
+        # A sibling that the exception interrupts would fail in the replay of the fixed code.
+        steps = 0 if ending == "harmless" else 3
+        beside = tuple(Step(self._name("beside"), 0.01) for _ in range(steps))
+        return replace(bug, join=self._random.choice(self._joins), beside=beside)
 
     def _cancelled(self, earlier: tuple[Block, ...], body: Block) -> WorkflowProgram:
         """Return a program that is cancelled at a random call, or else where it blocks."""

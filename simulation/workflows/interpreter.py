@@ -14,7 +14,7 @@ import asyncio
 import copy
 import inspect
 import json
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -39,6 +39,7 @@ from simulation.workflows.programs import (
     MAX_ATTEMPTS,
     Block,
     Branches,
+    Bug,
     Children,
     Patched,
     Sleep,
@@ -52,6 +53,7 @@ from tremula import (
     GiveUp,
     On,
     RunCancelled,
+    Snooze,
     StepFailed,
     WithEffects,
     current_step,
@@ -70,8 +72,14 @@ _ERRORS: Final = {
 }
 
 
+class _PlannedBug(Exception):
+    """What a `Bug` raises."""
+
+
 def workflows_for(cases: Mapping[str, Case]) -> list[Any]:
     """Return the functions that a worker needs for these cases, which are given by id."""
+    has_bug = any(case.program.has_bug for case in cases.values())
+    options: dict[str, Any] = {"retry_after_cleanup": False} if has_bug else {}
 
     async def interpret(run: Any, case_id: str, part: int, earlier: list[Any]) -> None:
         case = cases[case_id]
@@ -79,11 +87,11 @@ def workflows_for(cases: Mapping[str, Case]) -> list[Any]:
             case = copy.deepcopy(case)
         await _Interpreter(case, run, [StatementOutcome(*each) for each in earlier]).run_part(part)
 
-    @workflow(QUEUE)
+    @workflow(QUEUE, **options)
     async def async_program(run: Any, given: Any) -> None:
         await interpret(run, *given)
 
-    @workflow(QUEUE)
+    @workflow(QUEUE, **options)
     def sync_program(run: Any, given: Any) -> None:
         with suppress(StopIteration):
             interpret(run, *given).send(None)  # it never yields
@@ -149,6 +157,11 @@ class _Interpreter:
                     await self._loop.move_on_after(TIMER_S, partial(self._block, body))
                 case Try():
                     await self._try(statement)
+                case Bug(join=None):
+                    await self._bug(statement)
+                case Bug(join=str(kind), beside=beside):
+                    branches = [partial(self._bug, statement), partial(self._block, beside)]
+                    await self._loop.run_branches(kind, branches)
                 case Patched(step):
                     if self._is_release_0_4 or not self._is_new_code:
                         self._case.passed_by_old_code.add(step.name)
@@ -179,7 +192,43 @@ class _Interpreter:
             if kinds != {FAILED} and isinstance(error, BaseExceptionGroup):
                 raise error.split(StepFailed)[1] or error from None  # as `except*` does
 
-    async def _step(self, step: Step) -> Any:
+    async def _bug(self, bug: Bug) -> None:
+        try:
+            if not self._is_new_code:
+                raise _PlannedBug
+            await self._block(() if bug.rest is None else (bug.rest,))
+        except _PlannedBug:
+            await self._clean_up(bug)
+            if bug.ending == "killed":
+                self._deploy_and_kill()
+            if bug.ending != "swallowed":
+                self._case.is_deployed = True
+                raise
+        else:
+            if bug.is_finally:
+                await self._clean_up(bug)
+        await self._block((bug.after,))
+        if not self._is_new_code:
+            self._deploy_and_kill()
+
+    async def _clean_up(self, bug: Bug) -> None:
+        options = {"harmless": True} if bug.ending == "harmless" else {}
+        if isinstance(bug.cleanup, Children):
+            await self._children(bug.cleanup)
+        elif bug.cleanup.is_call:
+            await self._call(bug.cleanup, **options)
+        elif bug.ending == "killed unrecorded":
+            await self._step(bug.cleanup, on_effect=self._deploy_and_kill)
+        else:
+            await self._step(bug.cleanup, **options)
+
+    def _deploy_and_kill(self) -> None:
+        """End the attempt as the death of its worker would: it sends no further request."""
+        self._case.is_deployed = True
+        run = getattr(self._run, "_run", self._run)
+        raise run._journal.attempt.stop(Snooze())
+
+    async def _step(self, step: Step, on_effect: Callable[[], object] = bool, **extra: Any) -> Any:
         case = self._case
         seen = [each.name for each in self._outcomes if not each.errors]
 
@@ -188,6 +237,7 @@ class _Interpreter:
             is_broken = step.needs_repair and not case.is_repaired
             if is_broken or current_step().attempt <= step.failures:
                 raise ValueError("a planned failure")
+            on_effect()
             report = publish(COMMITTED, [step.name, self._token, seen], key=case.id)
             return WithEffects(self._token, [report])
 
@@ -197,14 +247,14 @@ class _Interpreter:
             return finish()
 
         function = finish if case.runtime == "sync" else work
-        options = {"max_attempts": MAX_ATTEMPTS, "backoff": ["10ms"]}
+        options = {"max_attempts": MAX_ATTEMPTS, "backoff": ["10ms"], **extra}
         if step.failures == MAX_ATTEMPTS and step.takes_s:
             options["max_attempts"] = 1  # so that it fails while other branches are busy
         if step.has_timeout:
             options["timeout"] = SHORT
         return await _result(self._run.step(step.name, function, **options))
 
-    async def _call(self, step: Step) -> Any:
+    async def _call(self, step: Step, **extra: Any) -> Any:
         """Let called_hook.py do a step's work. Headers may differ between replays."""
         case = self._case
         seen = [each.name for each in self._outcomes if not each.errors]
@@ -217,6 +267,7 @@ class _Interpreter:
             key=f"{case.id}/{step.name}",
             headers={"attempt": json.dumps([self._token, seen, is_declined])},
             timeout=SHORT if step.has_timeout else None,
+            **extra,
         )
         return await _result(pending)
 

@@ -19,6 +19,7 @@ from simulation.workflows.case import (
     FAILED,
     INTERRUPTED,
     SENT,
+    STOPPED,
     Case,
     StatementOutcome,
 )
@@ -26,6 +27,7 @@ from simulation.workflows.programs import (
     MAX_ATTEMPTS,
     Block,
     Branches,
+    Bug,
     Call,
     Children,
     Patched,
@@ -78,7 +80,8 @@ class _Model:
         program = self._case.program
         whole = tuple(statement for part in program.parts for statement in part)
         errors = self._block(whole, set(), is_cleanup=False)
-        expected = {"completed": set(), "dead": {FAILED}, "cancelled": {CANCELLED}}
+        fatal = STOPPED if program.has_bug else FAILED
+        expected = {"completed": set(), "dead": {fatal}, "cancelled": {CANCELLED}}
         if errors != expected[program.final_state]:
             self._problems.append(f"the model ends with {sorted(errors)}")
         for commit in self._commits:
@@ -113,11 +116,24 @@ class _Model:
                     return errors
                 self._block(cleanup, past, is_cleanup=True)
                 return errors if reraises else errors - {FAILED}
+            case Bug():
+                return self._bug(statement, past)
             case Patched(step):
                 was_passed = step.name in self._case.passed_by_old_code
                 return set() if was_passed else self._call(step, past, is_cleanup)
             case _:
                 return self._call(statement, past, is_cleanup)
+
+    def _bug(self, bug: Bug, past: set[str]) -> set[str]:
+        """Check that the fixed code goes on only after a harmless cleanup or a mere fallback."""
+        self._calls |= {call.name for call in (bug.cleanup, *calls_in(bug.beside))}
+        if not bug.stops_run:
+            return self._block((*filter(None, [bug.rest]), bug.after), past, is_cleanup=False)
+        if bug.ending == "swallowed":
+            self._calls.add(bug.after.name)
+        if bug.rest is not None and any(step == bug.rest.name for _, step in self._case.activity):
+            self._problems.append(f"{bug.rest.name} has started after {bug.cleanup.name}")
+        return {STOPPED}
 
     def _branches(self, branches: Branches, past: set[str], is_cleanup: bool) -> set[str]:
         before = set(past)

@@ -84,8 +84,33 @@ class Patched:
     step: Step
 
 
+@dataclass(frozen=True)
+class Bug:
+    """An exception outside of steps, which a deploy removes once its cleanup has had an effect.
+
+    `ending` says what becomes of the exception:
+
+    - "escapes", or "harmless" if its cleanup is declared so;
+    - "killed" before it can escape, or "killed unrecorded" before the cleanup is even recorded;
+    - "swallowed", and the attempt is killed after the step `after`.
+    """
+
+    cleanup: Step | Children
+    rest: Step | None  # follows the exception in its block, so only the fixed code runs it
+    after: Step
+    ending: str
+    is_finally: bool = False
+    join: str | None = None  # if it is in a branch
+    beside: Block = ()  # the other branch
+
+    @property
+    def stops_run(self) -> bool:
+        is_fallback = self.ending == "swallowed" and self.rest is None
+        return not (is_fallback or self.ending == "harmless")
+
+
 Call = Step | Sleep | Wait | Children
-Statement = Call | Branches | Timeout | Try | Patched
+Statement = Call | Branches | Timeout | Try | Patched | Bug
 Block = tuple[Statement, ...]
 
 
@@ -97,9 +122,13 @@ class WorkflowProgram:
     final_state: str
     cancelled_at: frozenset[str] = frozenset()  # the run is cancelled once it reaches any of these
 
+    @property
+    def has_bug(self) -> bool:
+        return any(isinstance(each, Bug) for each in self.parts[-1])
+
 
 def calls_in(block: Block) -> list[Call]:
-    """Return the calls of a block, at any depth."""
+    """Return the calls of a block, at any depth, except for those of a `Bug`."""
     calls: list[Call] = []
     for statement in block:
         match statement:
@@ -111,6 +140,8 @@ def calls_in(block: Block) -> list[Call]:
                 calls += calls_in(statement.body + statement.cleanup)
             case Patched():
                 calls.append(statement.step)
+            case Bug():
+                pass
             case _:
                 calls.append(statement)
     return calls

@@ -99,7 +99,7 @@ class Cleanups:
 
     def opened(self, call: JournaledCall) -> None:
         """Note which exception a call handles. Hot path."""
-        handled = call.handled_error or call.inherited_error
+        handled = call.inherited_error if call.handled_error is None else call.handled_error
         if handled is None:
             self._in_cancelled_tasks.clear()
             return
@@ -143,9 +143,11 @@ class Cleanups:
             await self._pass(skipped)
         lineage = [call.task, *self._runtime.ancestors(call.task)]
         for cleanup, handler in list(self._unswallowed.items()):
-            if len(call.swallowed) < RECEIPTS_MAX and self._follows(lineage, handler):
+            if cleanup.entry is None or len(call.swallowed) >= RECEIPTS_MAX:
+                continue
+            if self._follows(lineage, handler):
                 del self._unswallowed[cleanup]
-                if cleanup.entry is not None and cleanup.name in self._marked:
+                if cleanup.name in self._marked:
                     call.swallowed.append(cleanup.entry.number)
 
     async def admit_end(self) -> None:

@@ -1,14 +1,24 @@
 """Bugs planted into workflows. Each breaks one guarantee."""
 
-from cluster.features.workflows import background, hook_calls, journal, lifecycle, matching, waits
+from cluster.features.workflows import (
+    background,
+    details,
+    hook_calls,
+    journal,
+    lifecycle,
+    matching,
+    waits,
+)
 from tests.simulation.mutants.mutant import Mutant, edit
 from tremula.workflows.cancellation import Cancellation
+from tremula.workflows.cleanups import Cleanups
 from tremula.workflows.interruptions import Interruptions
 from tremula.workflows.journal import Journal
 from tremula.workflows.task_scheduler import TaskScheduler
 
 QUIET = {"workloads": ("workflows",), "faults": {}, "membership_rate": 0.0, "safety_s": 4.0}
 STUCK = "Workflows are done"
+SHIPPED = r"is completed instead of dead|ship\d+ has (started|committed)"
 
 WORKFLOW_MUTANTS = [
     Mutant(
@@ -75,5 +85,27 @@ WORKFLOW_MUTANTS = [
         edit("the_outcome_of_a_call_is_lost", hook_calls.record_outcome,
              "if row is None or", "if row is None or status == calls.DECLINED or"),
         STUCK, pinned=QUIET,
+    ),
+    Mutant(
+        edit("a_cleanup_is_not_marked", Cleanups.needs_mark, "return is_new and", "return 0 and"),
+        SHIPPED, pinned=QUIET,
+    ),
+    Mutant(
+        edit("a_replay_passes_a_cleanup", Cleanups.admit, "if skipped and", "if False and"),
+        SHIPPED, pinned=QUIET,
+    ),
+    Mutant(
+        edit("a_run_forgets_its_rule", details.store,
+             "cleanups.forbid_retries(apply, run.id)", "pass"),
+        SHIPPED, pinned=QUIET,
+    ),
+    Mutant(
+        edit("a_sibling_swallows_an_exception", Cleanups._follows,
+             "if origin is handler.task:", "if True:"),
+        SHIPPED, pinned=QUIET,
+    ),
+    Mutant(
+        edit("a_fallback_stops_its_run", details.store, "if call.swallowed:", "if False:"),
+        "is dead instead of completed", pinned=QUIET,
     ),
 ]  # fmt: skip

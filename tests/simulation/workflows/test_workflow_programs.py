@@ -27,7 +27,8 @@ class AsyncioWorkflows(Workflows):
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self.cases = [
-            Case(seed, "asyncio", has_calls=True) for seed in random.sample(range(1_000_000), RUNS)
+            Case(seed, "asyncio", has_calls=True, has_bugs=True)
+            for seed in random.sample(range(1_000_000), RUNS)
         ]
 
     def register(self, machine: Machine, registry: Registry) -> None:

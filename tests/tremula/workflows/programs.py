@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import inspect
 import json
 import logging
 import os
@@ -36,6 +37,7 @@ CONCURRENT_RUNS = 25
 SLOTS = 200  # steps that never end must leave enough for the children
 CLIENT_OPTIONS = tremula.ClientOptions(timeout_ms=int(TIMEOUT_S * 1000))
 HAS_CALLS = hasattr(tremula.Run, "call")
+HAS_BUGS = "retry_after_cleanup" in inspect.signature(tremula.workflow).parameters
 POLL_S = 0.02
 POLLS_PER_REQUEST = 10
 
@@ -110,7 +112,7 @@ async def read_logs(client: Any) -> dict[str | None, list[tuple[str, Any]]]:
 
 async def find_problems(options: argparse.Namespace) -> dict[int, list[str]]:
     cases = {
-        seed: Case(seed, options.runtime, has_calls=HAS_CALLS)
+        seed: Case(seed, options.runtime, has_calls=HAS_CALLS, has_bugs=HAS_BUGS)
         for seed in range(options.first, options.end)
     }
     slots = trio.Semaphore(CONCURRENT_RUNS)

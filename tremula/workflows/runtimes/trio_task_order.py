@@ -64,7 +64,7 @@ class TaskOrder:
             return
         if task.parent_nursery.parent_task not in self.tasks:
             return
-        handled = sys.exception() or starter.inherited_error
+        handled = starter.inherited_error if sys.exception() is None else sys.exception()
         self.tasks[task] = TaskState(next(self._numbers), handled)
 
         async def run(coroutine: Coroutine[Any, Any, Any]) -> None:

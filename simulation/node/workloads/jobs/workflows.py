@@ -39,7 +39,9 @@ class Workflows(ClientsWorkload):
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, RunStarter, [NUMBER])
         seeds = random.sample(range(1_000_000), RUNS)
-        self.cases = [Case(seed, random.choice(RUNTIMES), has_calls=True) for seed in seeds]
+        self.cases = [
+            Case(seed, random.choice(RUNTIMES), has_calls=True, has_bugs=True) for seed in seeds
+        ]
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """Register the workflows on one node."""
