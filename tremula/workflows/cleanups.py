@@ -34,10 +34,7 @@ _SKIPPED: Final = (
     '"{}" has cleaned up after an exception that this attempt did not raise, so only a forced retry'
     " continues the run"
 )
-_STOPPED: Final = (
-    "the run has cleaned up after a failure, so only a forced retry continues it. Its earlier"
-    " attempts have the cause"
-)
+_NOT_FORCED: Final = "\nThe run has cleaned up, so only a forced retry continues it."
 _CONTINUED: Final = (
     "this has cleaned up after an exception, and the run has continued although a replay did not"
     " raise that exception again"
@@ -57,16 +54,19 @@ def declared_rule(of_workflow: bool | None) -> bool | None:
     return None if value is None else value == "true"
 
 
-def apply_rule(journal: Journal, declared: bool | None) -> None:
+async def apply_rule(journal: Journal, declared: bool | None) -> None:
     """Give a new run its rule, or end the attempt of one that waits for a forced retry."""
-    if journal.needs_force:
-        raise journal.attempt.give_up(_STOPPED)
+    attempt = journal.attempt
+    if journal.needs_force:  # the error stays, because callers branch on its type
+        job = await attempt.read("job.show", attempt.queue, attempt.job_id)
+        cause = job["failures"][-1]["error"] if job["failures"] else ""
+        raise attempt.give_up(cause.removesuffix(_NOT_FORCED) + _NOT_FORCED)
     if declared is not False or not journal.is_blank:
         return
     if journal.begun.has_cleanups:
         journal.retry_after_cleanup = False
     else:
-        journal.attempt.warn(_HELD)
+        attempt.warn(_HELD)
 
 
 class _Handler(NamedTuple):

@@ -81,7 +81,7 @@ async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> 
     attempt = journal.attempt
     look_ahead = partial(dry_run.look_ahead, partial(_call_function, definition, job), journal)
     rule = cleanups.declared_rule(definition.retry_after_cleanup)
-    cleanups.apply_rule(journal, rule)
+    await cleanups.apply_rule(journal, rule)
     execution = Execution(
         journal, look_ahead, strict_replay=definition.strict_replay, has_rule=rule is not None
     )

@@ -1,18 +1,21 @@
-"""A run that has cleaned up after an exception outside a step, on a simulated node."""
+"""A run that has cleaned up after an exception outside a step."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import pytest
+import trio
 
 from simulation.testing import Cluster, SimulatedCluster
+from tests.harness.cli_node import run as cli
 from tests.tremula.workflows.failures import undoing_flows
 from tests.tremula.workflows.failures.undoing_flows import FIXED, blocking, lenient, order
-from tests.tremula.workflows.workers import LONG, fails
-from tremula import TrioClient, workflow
+from tests.tremula.workflows.workers import LONG, fails, working
+from tremula import JobFailed, Run, TrioClient, workflow
 
 pytestmark = pytest.mark.slow
 on_each_loop = pytest.mark.parametrize("loop", ["asyncio", "trio"])
@@ -202,6 +205,36 @@ def test_the_older_rule_continues_with_a_hazard(
         assert "continued_after_cleanup" in str(await shop.client.hooks.list())
 
     play(test)
+
+
+async def test_an_operator_sees_the_cause_and_the_remedy(endpoint: str) -> None:
+    """Retries without force keep the error and its type."""
+
+    @workflow("undone", retry_after_cleanup=False)
+    async def flow(run: Run) -> None:
+        try:
+            await run.step("parse", int, "x", raises=ValueError)
+        except ValueError:
+            try:
+                raise KeyError("address")
+            finally:
+                await run.step("refund", int)
+
+    async with working(endpoint, flow) as client:
+        handle = await client.start_workflow(flow)
+        errors: list[tuple[str | None, str]] = []
+        for _ in range(3):
+            if errors:
+                await handle.retry()
+            with pytest.raises(JobFailed, match=FORCE) as raised:
+                await handle.wait(timeout=LONG)
+            errors.append((raised.value.error_type, str(raised.value)))
+        assert [kind for kind, _ in errors] == ["KeyError"] * 3
+        assert errors[1] == errors[2]
+        show = partial(cli, "workflow", "show", "undone", str(handle.id), "-e", endpoint)
+        shown = (await trio.to_thread.run_sync(show)).out
+    for text in ("only with --force", "exception: ", "handles an exception from outside of steps"):
+        assert text in shown
 
 
 def test_the_option_of_a_workflow_is_a_boolean() -> None:
