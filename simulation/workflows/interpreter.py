@@ -212,7 +212,7 @@ class _Interpreter:
             self._deploy_and_kill()
 
     async def _clean_up(self, bug: Bug) -> None:
-        options = {"harmless": True} if bug.ending == "harmless" else {}
+        options: dict[str, Any] = {"harmless": True} if bug.ending == "harmless" else {}
         if isinstance(bug.cleanup, Children):
             await self._children(bug.cleanup)
         elif bug.cleanup.is_call:

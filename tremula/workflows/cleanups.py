@@ -1,8 +1,8 @@
 """Keep a run from continuing after it has cleaned up for an exception of its own code (ADR 0112).
 
-The journal *explains* the failure of a call, a cancellation and a timeout: each replay raises them
-again. Any other exception, such as a `KeyError` between two steps, may be gone in the next attempt.
-The function would then ship the order that its `except` block has refunded.
+The journal *explains* the failure of a call, the run's cancellation and a timeout: a replay raises
+them again. Any other exception, such as a `KeyError` between two steps, may be gone in the next
+attempt. The function would then ship the order that its `except` block has refunded.
 
 So a step, a call or a child that handles such an exception is *marked* before it starts. If the
 function goes on after the handler, the exception was *swallowed*, and the mark names the entry that
@@ -106,10 +106,10 @@ class Cleanups:
         self._unreached.pop(call.name, None)
         if not call.has_side_effects or call.is_harmless:
             return
-        if any(isinstance(each, self._runtime.cancelled_errors) for each in errors_in(handled)):
-            self._in_cancelled_tasks.append(call)
         errors = [each for each in _being_handled(handled) if not self._history.explains(each)]
-        if not errors:
+        if any(isinstance(each, self._runtime.cancelled_errors) for each in errors_in(handled)):
+            self._in_cancelled_tasks.append(call)  # the exception of a sibling may be the cause
+        elif not errors:
             return
         self._errors[call] = errors
         if call.entry is None or call.entry.swallowed_at is None:

@@ -104,6 +104,7 @@ def test_a_replay_stops_where_the_exception_is_gone(play: Play) -> None:
         cases = (
             (order, "during_the_refund"),
             (order, "swallowed_after_the_refund"),
+            (order, "in_an_interrupted_sibling"),
             (blocking, True),
         )
         for given in cases:

@@ -138,16 +138,28 @@ async def in_a_branch(run: Run) -> None:
     await loop().run_branches("group", [partial(in_except, run), partial(loop().sleep, 0)])
 
 
-@shape
-async def in_a_cancelled_sibling(run: Run) -> None:
+async def beside(run: Run, wait: Callable[[], Awaitable[Any]]) -> None:
     async def hold() -> None:
         try:
-            await loop().sleep(inf)
+            await wait()
         finally:
             with trio.CancelScope(shield=True) if trio.lowlevel.in_trio_task() else nullcontext():
                 await do(run, "refund")
 
     await loop().run_branches("group", [hold, partial(sell, run)])
+
+
+@shape
+async def in_a_cancelled_sibling(run: Run) -> None:
+    await beside(run, partial(loop().sleep, inf))
+
+
+@shape
+async def in_an_interrupted_sibling(run: Run) -> None:
+    try:
+        await beside(run, partial(run.sleep, "hold", "1d"))
+    finally:
+        await run.wait_for_signal("go")
 
 
 @shape
