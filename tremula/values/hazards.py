@@ -12,8 +12,6 @@ from contextvars import ContextVar
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from tremula import defaults
-
 STRICT_VERSIONS: Final = ("0.9",)  # values of `strict` that also refuse the kinds below
 _KINDS_SINCE_0_9: Final = frozenset({"continued_after_cleanup"})
 _OFF: Final = ("", "false", "0", "no", "off")  # only nodes and workers refuse other spellings
@@ -72,6 +70,8 @@ def is_strict(kind: str = "") -> bool:
     context = CURRENT_CONTEXT.get()
     strict = None if context is None else context.usage.is_strict
     if strict is None:
+        from tremula import defaults  # imports slow down short programs
+
         strict = defaults.look_up("strict") or ""
     if kind in _KINDS_SINCE_0_9:
         return strict in STRICT_VERSIONS

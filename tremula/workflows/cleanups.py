@@ -93,6 +93,7 @@ class Cleanups:
         marked = [each for each in journal.replay.recorded if each.is_after_exception]
         self._marked = {each.name for each in marked}
         self._unreached = {each.name: each for each in marked if each.warning != _CONTINUED}
+        self._in_handlers: set[JournaledCall] = set()  # of cancellations or unexplained exceptions
         self._errors: dict[JournaledCall, list[BaseException]] = {}  # the unexplained ones
         self._unswallowed: dict[JournaledCall, _Handler] = {}
         self._in_cancelled_tasks: list[JournaledCall] = []  # since the last ordinary call
@@ -103,10 +104,13 @@ class Cleanups:
         if handled is None:
             self._in_cancelled_tasks.clear()
             return
+        errors = [each for each in _being_handled(handled) if not self._history.explains(each)]
+        if not errors and isinstance(handled, Exception):
+            return  # each replay has this handler, so its calls are ordinary code
+        self._in_handlers.add(call)
         self._unreached.pop(call.name, None)
         if not call.has_side_effects or call.is_harmless:
             return
-        errors = [each for each in _being_handled(handled) if not self._history.explains(each)]
         if any(isinstance(each, self._runtime.cancelled_errors) for each in errors_in(handled)):
             self._in_cancelled_tasks.append(call)  # the exception of a sibling may be the cause
         elif not errors:
@@ -133,9 +137,7 @@ class Cleanups:
 
     async def admit(self, call: JournaledCall) -> None:
         """Let a call start new work, or end the attempt. Hot path."""
-        if not (self._unreached or self._unswallowed):
-            return
-        if call.handled_error is not None or call.inherited_error is not None:
+        if not (self._unreached or self._unswallowed) or call in self._in_handlers:
             return
         await self._wait_for_branches(call.task)
         skipped = self._skipped(call.task)

@@ -10,7 +10,7 @@ from typing import Any
 
 from tremula.runtime.calls.results import limited_json
 from tremula.values import typed_json, zoned_json
-from tremula.values.typed_json.hints import field_hints
+from tremula.values.typed_json.hints import UnknownName, attribute_annotation
 
 
 class DeclaredErrors:
@@ -39,6 +39,8 @@ class DeclaredErrors:
 def encode(error: BaseException, kind: type[Exception]) -> str:
     """Return an exception as JSON. Raises an Exception unless that can be decoded as `kind`."""
     args = _builtin_base(kind).__reduce__(error)[1]  # for OSError, that has the file's name too
+    if not args and type(error) is not kind and str(error):  # only its own class has the message
+        args = (str(error),)
     attributes = {
         name: typed_json.encode_as(value, _hint_of(kind, name), typed_json.Severity.LOST)
         for name, value in _attributes_of(error).items()
@@ -71,6 +73,12 @@ def _attributes_of(error: BaseException) -> dict[str, Any]:
 
 
 def _hint_of(kind: type[Exception], name: str) -> Any:
-    """Return an attribute's annotation in the class, or else in its constructor."""
-    hint = field_hints(kind, ()).get(name)
-    return typed_json.annotation(kind.__init__, name) if hint is None else hint
+    """Return an attribute's annotation in the class, or else in its constructor.
+
+    The class may be a library's, so a name that only type checkers know counts as no annotation.
+    """
+    try:
+        hint = attribute_annotation(kind, name)
+        return typed_json.annotation(kind.__init__, name) if hint is None else hint
+    except UnknownName:
+        return Any

@@ -1,6 +1,7 @@
 """Read and resolve type annotations."""
 
 import inspect
+import sys
 from collections.abc import Iterator
 from functools import lru_cache, partial
 from types import SimpleNamespace, UnionType
@@ -45,6 +46,16 @@ def annotation(function: Any, name: str) -> Any:
     # Only this one is resolved, because the others may name classes that are not imported.
     holder = SimpleNamespace(__annotations__={name: hint})
     return _evaluate(holder, function.__name__, getattr(function, "__globals__", {}))[name]
+
+
+def attribute_annotation(kind: type, name: str) -> Any:
+    """Like `annotation`, for an attribute of a class. Return None if it has none."""
+    for base in kind.__mro__:
+        if name in (declared := annotations_of(base)):
+            holder = SimpleNamespace(__annotations__={name: declared[name]})
+            scope = getattr(sys.modules.get(base.__module__), "__dict__", {})
+            return _evaluate(holder, base.__name__, scope)[name]
+    return None
 
 
 @lru_cache(256)

@@ -103,6 +103,7 @@ def test_a_replay_stops_where_the_exception_is_gone(play: Play) -> None:
     async def test(shop: Shop) -> None:
         cases = (
             (order, "during_the_refund"),
+            (order, "during_the_refund_in_a_handler"),
             (order, "swallowed_after_the_refund"),
             (order, "in_an_interrupted_sibling"),
             (blocking, True),

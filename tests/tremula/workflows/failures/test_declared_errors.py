@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import pydantic
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster
@@ -14,6 +15,21 @@ from tests.tremula.workflows.failures.raising_flows import BOOK, Discontinued, I
 from tests.tremula.workflows.workers import LONG, fails
 from tremula import Decline
 from tremula.workflows.declared_errors import DeclaredErrors, encode
+
+if TYPE_CHECKING:
+    from http.client import HTTPResponse
+
+
+class OfLibrary(Exception):
+    """Like pydantic-ai's `ModelRetry`, it names types that do not exist at run time."""
+
+    item: Item
+    response: HTTPResponse | None
+    _never_set: HTTPResponse
+
+    def __init__(self, item: Item) -> None:
+        self.item = item
+        self.response = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +63,20 @@ def test_an_exception_keeps_its_class_and_its_data(error: Exception) -> None:
 def test_a_dataclass_keeps_its_typed_fields() -> None:
     """It is frozen, and has slots."""
     assert copy_of(Rejected([BOOK]), Rejected).items == [BOOK]
+
+
+def test_an_annotation_for_type_checkers_affects_no_other_attribute() -> None:
+    """Users cannot change the classes of a library."""
+    error = OfLibrary(BOOK)
+    error.args = ()
+    assert vars(copy_of(error, OfLibrary)) == {"item": BOOK, "response": None}
+
+
+def test_a_subclass_keeps_a_message_that_is_not_in_its_args() -> None:
+    """It would otherwise arrive as an empty ValueError."""
+    with pytest.raises(pydantic.ValidationError) as raised:
+        pydantic.TypeAdapter(int).validate_python("many")
+    assert "valid integer" in str(copy_of(raised.value, ValueError))
 
 
 def test_only_declared_classes_are_built() -> None:

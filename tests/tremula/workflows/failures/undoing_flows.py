@@ -191,6 +191,17 @@ async def during_the_refund(run: Run) -> None:
 
 
 @shape
+async def during_the_refund_in_a_handler(run: Run) -> None:
+    async def fail() -> None:
+        raise GiveUp("no express delivery")
+
+    try:
+        await run.step("express", fail)
+    except StepFailed:
+        await during_the_refund(run)
+
+
+@shape
 async def with_an_alert(run: Run) -> None:
     await undoing(run, partial(do, run, "alert", harmless=True))
 
