@@ -73,6 +73,8 @@ class _JobIntake(CompetingIntake):
         self._last_activity_at = 0.0  # when a job last arrived or was requested
         self._last_settled_at = -inf
         self._last_token = 0  # of the last fetch whose response was read
+        # The jobs that were cancelled during the pending fetch, whose response may have them.
+        self._cancelled_ids: list[int] | None = None
         self.transactions = TransactionOutcomes()
 
     def next_nowait(self) -> Delivery | None:
@@ -169,6 +171,7 @@ class _JobIntake(CompetingIntake):
         if self._worker.registration.is_due:
             await self._worker.registration.send_if_due()
             return None
+        self._cancelled_ids = []
         return await super()._fetch()
 
     async def _send(
@@ -224,6 +227,9 @@ class _JobIntake(CompetingIntake):
         if link is not None and link.cluster_id is not None:
             self._worker.cluster_id = link.cluster_id
         super()._accept_leased(*response)
+        cancelled_ids, self._cancelled_ids = self._cancelled_ids, None
+        for job_id in cancelled_ids or ():
+            self._release_prefetched(job_id)
         if self._worker.isolates_suspects:
             self._keep_only_a_suspect()
 
@@ -286,6 +292,11 @@ class _JobIntake(CompetingIntake):
     def _cancel(self, job_id: int) -> None:
         """Signal a running job to stop, or release a prefetched one, which ends it."""
         self._worker.cancel(job_id)
+        self._release_prefetched(job_id)
+        if self._cancelled_ids is not None:
+            self._cancelled_ids.append(job_id)
+
+    def _release_prefetched(self, job_id: int) -> None:
         if self._limits.is_waiting(job_id):
             self._recall_waiting()
         for delivery in [each for each in self._ready if each.revision == job_id]:

@@ -14,12 +14,14 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+import trio
 
 import tremula
 from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S, until, until_sync
 from tremula.client import asyncio as in_asyncio
 from tremula.client import blocking
+from tremula.client.api.jobs.member import _JobIntake
 from tremula.client.blocking import BlockingClient, BlockingJob
 from tremula.client.connection.connector import Endpoint
 from tremula.client.effects import put, submit
@@ -175,8 +177,6 @@ def _spin(job: BlockingJob) -> None:
 
 
 async def _sleep(job: Any) -> None:
-    import trio
-
     await trio.sleep_forever()
 
 
@@ -195,6 +195,35 @@ def test_an_attempt_stops_on_timeout_or_cancellation(
     cancelled.cancel()
     with pytest.raises(JobFailed, match="cancelled"):
         cancelled.wait()
+
+
+async def test_a_cancellation_may_overtake_its_job(
+    host_and_port: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both can arrive in one read, and their tasks then run in any order."""
+    is_overtaken = trio.Event()
+    fetch, cancel = _JobIntake._fetch, _JobIntake._cancel
+
+    async def fetch_late(intake: _JobIntake) -> Any:
+        response = await fetch(intake)
+        if response is not None and not is_overtaken.is_set():
+            await handle.cancel(grace="1h")
+            await is_overtaken.wait()
+        return response
+
+    def note_cancellation(intake: _JobIntake, job_id: int) -> None:
+        cancel(intake, job_id)
+        is_overtaken.set()
+
+    monkeypatch.setattr(_JobIntake, "_fetch", fetch_late)
+    monkeypatch.setattr(_JobIntake, "_cancel", note_cancellation)
+    async with tremula.open_trio_client([host_and_port]) as client, trio.open_nursery() as nursery:
+        await client.queue("overtaken").define(lease="1h")  # so that no extension notices it
+        handle = await client.submit("overtaken", "any")
+        nursery.start_soon(client.work, "overtaken", _sleep)
+        with pytest.raises(JobFailed, match="cancelled"):
+            await handle.wait()
+        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.slow
