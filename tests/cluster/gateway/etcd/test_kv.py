@@ -14,6 +14,7 @@ from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.kv import WRITE_BYTES_MAX
 from tests.cluster.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.harness.etcd.ports import TIMEOUT_S, LivePort
+from tests.harness.waiting import until_sync
 from tremula.client import ClientOptions
 
 
@@ -169,11 +170,14 @@ def test_status_and_member_list_agree(port: LivePort, grpc: GrpcClient) -> None:
     assert not grpc.call("Maintenance/Alarm", pb.AlarmRequest()).alarms
 
 
-def test_authenticate_without_tokens_is_not_enabled(grpc: GrpcClient) -> None:
-    """Clients that have a password continue without one after this error."""
+def test_authenticate_without_tokens_is_not_enabled(port: LivePort, grpc: GrpcClient) -> None:
+    """Clients that have a password continue without one after this error. It is audited."""
+    revision = port.node.machine.revision
     request = pb.AuthenticateRequest(name="root", password="secret")
     refusal = 9, "etcdserver: authentication is not enabled"
     assert grpc.error("Auth/Authenticate", request) == refusal
+    # The node logs it later, which would otherwise change the revision during another test.
+    until_sync(lambda: port.node.machine.revision > revision)
 
 
 def test_an_idempotency_key_is_refused(port: LivePort) -> None:

@@ -34,7 +34,9 @@ def test_both_apis_see_the_same_lease(port: LivePort) -> None:
 @pytest.mark.parametrize(("given", "granted"), [(-1, 2), (0, 2), (9 * 10**9, 3_153_600_000)])
 def test_a_ttl_is_moved_into_the_supported_range(port: LivePort, given: int, granted: int) -> None:
     """etcd's server also chooses the TTL."""
-    assert port.etcd("lease/grant", TTL=given)["TTL"] == str(granted)
+    lease = port.etcd("lease/grant", TTL=given)
+    assert lease["TTL"] == str(granted)
+    port.etcd("lease/revoke", ID=lease["ID"])  # or it would expire during another test
 
 
 def test_errors_are_those_of_etcd(port: LivePort) -> None:
