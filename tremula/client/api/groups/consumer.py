@@ -104,6 +104,7 @@ class Consumer:
         self._now: Callable[[], float] = float  # 0 before the consumer starts
         self._scope: trio.CancelScope | None = None
         self._closed = False
+        self._is_leaving = False
 
     # --- public interface ---
 
@@ -167,7 +168,7 @@ class Consumer:
                     await self.flush()
                     if self._warnings is not None:
                         await self._warnings.check_losses()
-                    await self._leave()  # last, or it would notice that and join again
+                    await self._leave()
                 if self._warnings is not None and not self._intake.is_flushed:
                     log.warning(
                         'group "%s": closing with unconfirmed acks, so events may be redelivered',
@@ -276,6 +277,8 @@ class Consumer:
                 if error is None:
                     intake.start_fetching()
                     await self._send_keepalives()
+                    if self._is_leaving:  # the session was ended, not lost
+                        return nursery.cancel_scope.cancel()
                     self._session_lost.set()
                     self._lease.end()
                     intake.invalidate()
@@ -433,6 +436,7 @@ class Consumer:
         return True
 
     async def _leave(self) -> None:
+        self._is_leaving = True
         try:
             await self._requesting.request("group.leave", [self.member, self.group])
         except TremulaError:

@@ -496,3 +496,21 @@ async def test_waiting_acknowledgements_are_reported(
         nursery.start_soon((await anext(consumer)).dead_letter, "invalid")
         await until(lambda: "acknowledgements are waiting" in caplog.text)
         monkeypatch.undo()
+
+
+@MODES
+async def test_a_consumer_that_has_left_does_not_join_again(
+    mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It can learn that its session is gone before it has read the response to its leaving."""
+    leave = Consumer._leave
+
+    async def leave_slowly(consumer: Consumer) -> None:
+        await leave(consumer)
+        await trio.sleep(4)  # sleep: longer than the interval of keepalives
+
+    monkeypatch.setattr(Consumer, "_leave", leave_slowly)
+    async with cluster_with_group(mode, 1) as (_, client):
+        async with client.group("g").consume(ttl="9s") as consumer:
+            await (await anext(consumer)).ack()
+        assert ((await client.group("g").describe())["members"], consumer.lost) == ([], 0)
