@@ -18,6 +18,7 @@ from tests.cluster.core.node.seccomp_filter import SCHED_SETSCHEDULER
 PROBE = """
 import gc, os, sys
 from cluster.core.node import process
+os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))  # whatever it has inherited
 process.settle(sys.argv[1])
 print(os.sched_getscheduler(0) == os.SCHED_BATCH)
 print(gc.get_threshold() == process.COLLECTOR_THRESHOLDS)
