@@ -160,6 +160,25 @@ def test_a_union_prefers_the_owner_of_a_name(holder: Any, aliased: Any, plain: A
         assert "_id" not in written
 
 
+@pytest.mark.parametrize("holder", [model_with, dataclass_with, lambda hint: dict[str, hint]])
+@pytest.mark.parametrize("aliased", [Document, Required])
+@pytest.mark.parametrize(
+    ("around", "stored"),
+    [
+        (lambda kind: list[kind], [{"id": ID}]),
+        (lambda kind: dict[str, kind | None], {"a": {"id": ID}}),
+        (lambda kind: Annotated[kind, "note"], {"id": ID}),
+        (model_with, {"part": {"id": ID}}),
+    ],
+)
+def test_a_union_looks_inside_its_members(
+    holder: Any, aliased: Any, around: Any, stored: Any
+) -> None:
+    """A put would otherwise rename the field."""
+    union = around(aliased) | around(Device)
+    assert update({"part": stored}, holder(union)) == {"part": stored}
+
+
 def test_the_owner_of_a_name_can_be_a_result() -> None:
     """Its writer reads it back, and would refuse another class."""
     kind = model_with(Document | Device)

@@ -68,9 +68,9 @@ def decode(data: Any, hint: Any) -> Any:
     if kind in hints.UNIONS:
         members = sorted(arguments, key=partial(_distance, data))
         for index, member in enumerate(members, 1):
-            shape = schema_of(member).root if type(data) is dict and is_model(member) else None
-            if shape and shape.may_fall_back(data):
-                for rival in models.Translator().rivals(data, shape, members[index:]):
+            others = [each for each in members[index:] if each is not type(None)]
+            if others and isinstance(data, dict | list) and models.has_aliases(member):
+                for rival in models.Translator().rivals(data, member, others):
                     with suppress(*models.REJECTIONS):
                         return decode(data, rival)
             try:

@@ -15,8 +15,9 @@ from contextlib import suppress
 from datetime import datetime, time
 from decimal import Decimal
 from functools import partial
+from itertools import product
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from tremula.values.typed_json import hints, numbers, times
 from tremula.values.typed_json.records import is_model, stored_fields
@@ -26,6 +27,8 @@ from tremula.values.zoned_json import PlainTime
 NUMBER: Final = "tremulanumber"  # one word, which a validator that converts names leaves alone
 # What validators raise for data that they do not expect, unlike a failure of their own.
 REJECTIONS: Final = (TypeError, ValueError, ArithmeticError, AttributeError, LookupError)
+_FALLBACK: Final = 1  # this and the next: the claims of a class to a stored name
+_OWN: Final = 2
 _TRANSLATED: Final = (list, dict, float)
 _MOMENTS: Final[dict[str, type[datetime] | type[time]]] = {"datetime": datetime, "time": time}
 
@@ -64,6 +67,15 @@ def validate_numbered(data: Any, kind: Any) -> tuple[Any, list[dict[str, Any]]]:
     """Return a model, and its JSON objects. Each record has its object's index as `NUMBER`."""
     objects: list[dict[str, Any]] = []
     return Translator(objects).validate(data, kind, extra="allow"), objects
+
+
+def has_aliases(hint: Any, outer: tuple[Any, ...] = ()) -> bool:
+    """Whether an annotation is a model with aliases at any depth, or a container of one."""
+    kind, arguments = hints.resolve(hint)
+    if is_model(kind):
+        return schema_of(kind).has_aliases
+    inner = (each for each in arguments if each not in outer)  # a `type` statement can recur
+    return any(has_aliases(each, (*outer, hint)) for each in inner)
 
 
 def dataclass_fields(data: dict[str, Any], shape: Shape) -> dict[str, Any]:
@@ -126,24 +138,52 @@ class Translator:
                         skipped.add(name)
         return shape.locate({name: data[name] for name in data if name not in self.decided[key]})
 
-    def rivals(self, data: Any, shape: Shape, members: list[Any]) -> Iterator[Any]:
+    def rivals(self, data: Any, member: Any, others: list[Any]) -> Iterator[Any]:
         """Yield the members of a union with a better claim to a fallback, and no worse claim."""
-        for member in members:
-            ours = self._claims(data, shape)
-            theirs = self._claims(data, member)
-            if theirs > ours and not shape.fallback_names.isdisjoint(theirs - ours):
-                yield member
+        ours = Counter(dict(self._claims(data, member)))  # 0 for a fallback that it skips
+        fallbacks = {name for name, claim in ours.items() if claim < _OWN}
+        for other in others if fallbacks else ():
+            theirs = Counter(dict(self._claims(data, other)))
+            if theirs > ours and not fallbacks.isdisjoint(theirs - ours):
+                yield other
 
-    def _claims(self, data: dict[str, Any], member: Any) -> Counter[Any]:
-        """Count the names that a shape or an annotation reads: a fallback once, its own twice."""
-        if isinstance(member, Shape):
-            names = [path[0] for path in self.locate(data, member).values()]
-            return Counter({name: 1 if name in member.fallback_names else 2 for name in names})
-        kind, _ = hints.resolve(member)
-        if is_model(kind):
-            return self._claims(data, schema_of(kind).root)
-        declared = stored_fields(kind) or getattr(kind, "__annotations__", ())  # of a TypedDict
-        return Counter(dict.fromkeys(data.keys() & declared, 2))
+    def _claims(self, data: Any, member: Any) -> Iterator[tuple[tuple[int, str | int], int]]:
+        """Yield how a shape or an annotation reads each name, given with the id of its object."""
+        if not isinstance(data, dict | list):
+            return
+        items = data if isinstance(data, list) else data.values()
+        if not isinstance(member, Shape):
+            kind, arguments = hints.resolve(member)
+            declared = stored_fields(kind) or getattr(kind, "__annotations__", ())  # of a TypedDict
+            if is_model(kind):
+                yield from self._claims(data, schema_of(kind).root)
+            elif declared and isinstance(data, dict):
+                yield from (((id(data), name), _OWN) for name in data.keys() & declared)
+            else:
+                for item, hint in product([data] if kind in hints.UNIONS else items, arguments):
+                    yield from self._claims(item, hint)
+        elif member.choices:
+            yield from self._claims(data, self._member(data, member))
+        elif member.fields and isinstance(data, dict):
+            yield from (((id(data), name), 0) for name in data.keys() & member.fallback_names)
+            for name, path in self.locate(data, member).items():
+                yield (id(data), path[0]), _FALLBACK if path[0] in member.fallback_names else _OWN
+                yield from self._claims(item_at(data, path), member.fields[name].shape)
+        else:
+            for index, item in enumerate(items):
+                yield from self._claims(
+                    item, member.item(index) if items is data else member.others
+                )
+
+    def _member(self, data: Any, union: Shape) -> Shape:
+        """Return the member of a union that reads some data."""
+        closest = partial(min, union.choices, key=partial(_distance, data))
+        if not (union.type == "union" and union.owner.has_aliases):  # or has a discriminator
+            return closest()
+        if (key := (id(data), union)) not in self.decided:
+            rivals = self.rivals(data, member := closest(), union.choices)
+            self.decided[key] = next(filter(partial(self._accepts, data), rivals), member)
+        return cast(Shape, self.decided[key])
 
     def _accepts(self, data: Any, shape: Shape) -> bool:
         trial = Translator()
@@ -163,13 +203,7 @@ class Translator:
         if not (has_suffix or isinstance(data, _TRANSLATED)):
             return data
         if shape.choices:
-            member = min(shape.choices, key=partial(_distance, data))
-            if member.may_fall_back(data) and shape.type == "union":  # without a discriminator
-                if (key := (id(data), shape)) not in self.decided:
-                    rivals = self.rivals(data, member, shape.choices)
-                    self.decided[key] = next(filter(partial(self._accepts, data), rivals), member)
-                member = self.decided[key]
-            return self._translate(data, member)
+            return self._translate(data, self._member(data, shape))
         if isinstance(data, list):
             return [self._translate(item, shape.item(index)) for index, item in enumerate(data)]
         if isinstance(data, dict):

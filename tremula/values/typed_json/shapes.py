@@ -53,14 +53,14 @@ class Shape:
         self.ignores_extra = extra in (None, "ignore")
         self.literals = [getattr(each, "value", each) for each in schema.get("expected", ())]
         self._config = config
-        self._owner = owner
+        self.owner = owner
         self._whole = whole  # with its class and validators
 
     @cached_property
     def validator(self) -> Any:
         from pydantic_core import SchemaValidator, core_schema  # installed with the model
 
-        schema = core_schema.definitions_schema(self._whole, [*self._owner.definitions.values()])
+        schema = core_schema.definitions_schema(self._whole, [*self.owner.definitions.values()])
         return SchemaValidator(schema, cast(Any, self._config))
 
     @cached_property
@@ -121,7 +121,7 @@ class Shape:
     def fallback_names(self) -> set[str]:
         """Those that are only names in Python. Outside a model, a dataclass stores them."""
         names = self.fields.keys() - self.stored_names - self.read_names
-        return names if is_model(self._owner.kind) else set()
+        return names if is_model(self.owner.kind) else set()
 
     def may_fall_back(self, data: Any) -> bool:
         has_name = isinstance(data, dict) and not self.fallback_names.isdisjoint(data)
@@ -212,7 +212,7 @@ class Shape:
         return True
 
     def _inner(self, schema: Schema | None) -> Shape:
-        return self._owner.shape(schema or _EMPTY, self._config)
+        return self.owner.shape(schema or _EMPTY, self._config)
 
 
 class ClassSchema:
@@ -249,6 +249,10 @@ class ClassSchema:
         """The dataclasses inside, which can get aliases from the configuration of this class."""
         nodes = [node for node in self._nodes if node["type"] == "dataclass"]
         return {node["cls"]: self.shape(node, _EMPTY) for node in nodes}
+
+    @cached_property
+    def has_aliases(self) -> bool:
+        return any("validation_alias" in node for node in self._nodes)
 
     @cached_property
     def reads_in_place(self) -> bool:
