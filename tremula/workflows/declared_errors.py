@@ -1,7 +1,8 @@
 """Store the exceptions that a step declares with `raises`, and build them again in each replay.
 
-The stored form is JSON: `{"class": NAME, "args": [...], "attributes": {...}}`. The name only
-selects among the classes that the code declares, so stored data never loads a class.
+The stored form is JSON: `{"class": NAME, "args": [...], "attributes": {...}, "untyped": {...}}`.
+The name only selects among the classes that the code declares, so stored data never loads a class.
+An attribute that is JSON data stays untyped: the constructor may have converted its argument.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import Any
 
 from tremula.runtime.calls.results import limited_json
 from tremula.values import typed_json, zoned_json
+from tremula.values.typed_json import Severity
 from tremula.values.typed_json.hints import UnknownName, attribute_annotation
 
 
@@ -41,13 +43,14 @@ def encode(error: BaseException, kind: type[Exception]) -> str:
     args = _builtin_base(kind).__reduce__(error)[1]  # for OSError, that has the file's name too
     if not args and type(error) is not kind and str(error):  # only its own class has the message
         args = (str(error),)
-    attributes = {
-        name: typed_json.encode_as(value, _hint_of(kind, name), typed_json.Severity.LOST)
-        for name, value in _attributes_of(error).items()
-    }
-    stored = limited_json(
-        {"class": kind.__qualname__, "args": typed_json.encode(args), "attributes": attributes}
-    )
+    typed, untyped = {}, {}
+    for name, value in _attributes_of(error).items():
+        if typed_json.is_json(value):
+            untyped[name] = value
+        else:
+            typed[name] = typed_json.encode_as(value, _hint_of(kind, name), Severity.LOST)
+    fields = {"args": typed_json.encode(args), "attributes": typed, "untyped": untyped}
+    stored = limited_json({"class": kind.__qualname__, **fields})
     _build(kind, zoned_json.loads(stored))
     return stored
 
@@ -59,6 +62,8 @@ def _build(kind: type[Exception], data: Any) -> Exception:
     base.__init__(error, *data["args"])
     for name, value in data["attributes"].items():
         object.__setattr__(error, name, typed_json.decode(value, _hint_of(kind, name)))
+    for name, value in data["untyped"].items():
+        object.__setattr__(error, name, value)
     return error
 
 

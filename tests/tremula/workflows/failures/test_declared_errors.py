@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
+from datetime import date
 from typing import TYPE_CHECKING, Any
 
 import pydantic
@@ -37,6 +38,15 @@ class Rejected(Exception):
     items: list[Item]
 
 
+class Closed(Exception):
+    """Its constructor converts the arguments, so their annotations do not fit the attributes."""
+
+    def __init__(self, until: date, days: int) -> None:
+        super().__init__("closed")
+        self.until = until.isoformat()
+        self.days = [days]
+
+
 def copy_of(error: Exception, raises: Any) -> Any:
     declared = DeclaredErrors(raises)
     kind = declared.class_of(error)
@@ -50,6 +60,7 @@ def copy_of(error: Exception, raises: Any) -> Any:
         KeyError("address"),
         FileNotFoundError(2, "No such file", "a.txt"),
         Decline("too little", {"missing": 4}),
+        Closed(BOOK.back_on, 2),
         OutOfStock(BOOK, missing=2),
     ],
     ids=repr,
