@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tremula.runtime.api.decorators import CALLBACKS
+
 pytest_plugins = [
     "tests.assertions",
     "tests.clocks",
@@ -40,6 +42,14 @@ def pytest_configure(config: pytest.Config) -> None:
     """
     if os.environ.get("CI") and hasattr(config, "workerinput"):
         os.setsid()
+
+
+def pytest_collection_finish() -> None:
+    """Forget the callbacks of test modules that are also hook modules of the simulator.
+
+    It runs copies of them. The originals would start with the `client.work` of any other test.
+    """
+    CALLBACKS.clear()
 
 
 @pytest.fixture(scope="session", autouse=True)

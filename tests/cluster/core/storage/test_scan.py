@@ -1,5 +1,6 @@
 """`cluster node verify` reads every page that a stopped node has stored."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import pytest
 from cluster.core.machine import state
 from cluster.core.storage.datadir import INDEX, LOG, STATE
 from tests.harness.cli_node import CommandResult, run, running_node
+from tests.harness.forking import cluster_command
 
 VISITS = """
 import sqlite3, sys
@@ -80,9 +82,12 @@ def test_a_format_before_the_first_release_is_refused(
     connection = state.connect(_copied(stopped, tmp_path) / STATE)
     connection.execute("UPDATE entry_format SET version = 2")
     connection.close()
-    refused = run("node", *command, "--config", str(tmp_path / "node.toml"))
-    assert (refused.code, "before the first release" in refused.err) == (1, True)
-    assert refused.err.count("\n") == 1
+    arguments = ["node", *command, "--config", str(tmp_path / "node.toml")]
+    # Not in this process, whose scheduling policy and limits `start` would change for later tests.
+    program = [*cluster_command(os.environ), *arguments]
+    refused = subprocess.run(program, capture_output=True, text=True, check=False)
+    assert (refused.returncode, "before the first release" in refused.stderr) == (1, True)
+    assert refused.stderr.count("\n") == 1
 
 
 def test_other_folder_is_no_data_directory(tmp_path: Path) -> None:
