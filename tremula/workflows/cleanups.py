@@ -73,7 +73,7 @@ class _Handler(NamedTuple):
     """The tasks at the moment of a cleanup call."""
 
     task: Any
-    waiters: list[Any]
+    waiters: list[Any]  # with the function's own task, which may await it later
     all_tasks: set[Any]
 
 
@@ -117,7 +117,7 @@ class Cleanups:
             return
         self._errors[call] = errors
         if call.entry is None or call.entry.swallowed_at is None:
-            waiters = list(self._runtime.ancestors(call.task))
+            waiters = [self._runtime.root, *self._runtime.ancestors(call.task)]
             tasks = {call.task, *self._runtime.all_tasks()}
             self._unswallowed[call] = _Handler(call.task, waiters, tasks)
 
@@ -158,6 +158,11 @@ class Cleanups:
         if skipped:
             await self._pass(skipped)
 
+    def on_raised(self, error: BaseException) -> None:
+        """Note the function's exception. Only that of a task group has cancelled other tasks."""
+        if not _is_from_group(error):
+            self._in_cancelled_tasks.clear()
+
     def done_for(self, errors: list[BaseException]) -> JournaledCall | None:
         """Return the first cleanup for an unexplained exception that has ended the function."""
         unexplained = [each for each in errors if not self._history.explains(each)]
@@ -176,7 +181,9 @@ class Cleanups:
         origin = next((task for task in lineage if task in handler.all_tasks), None)
         if origin is handler.task:
             return True
-        return origin in handler.waiters and handler.task not in self._runtime.all_tasks()
+        if origin not in handler.waiters or handler.task in self._runtime.all_tasks():
+            return False
+        return self._runtime.dropped_by(handler.task) is None  # or its exception is yet to come
 
     def _skipped(self, task: Any) -> list[ReplayEntry]:
         """Return the unreached marks, except where the replay has rejoined the journal."""
@@ -224,6 +231,12 @@ class Cleanups:
         except hazards.HazardError:  # the function would take it for a reason to clean up
             return False
         return True
+
+
+def _is_from_group(error: BaseException | None) -> bool:
+    while not (error is None or isinstance(error, BaseExceptionGroup)):
+        error = error.__context__
+    return error is not None
 
 
 def _being_handled(handled: BaseException) -> Iterator[BaseException]:

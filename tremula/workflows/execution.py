@@ -76,7 +76,11 @@ class Execution:
     async def run(self, function: Callable[[], Awaitable[Any]]) -> Outcome[Any]:
         async def main() -> Any:
             self._root = self._runtime.current_task()
-            return await function()
+            try:
+                return await function()
+            except Exception as error:
+                self.cleanups.on_raised(error)
+                raise
 
         return await self.scheduler.run(main)
 

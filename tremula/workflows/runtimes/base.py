@@ -80,6 +80,7 @@ class Runtime(ABC):
 
     def __init__(self, request: Request) -> None:
         self._request = request
+        self.root: Any = None  # the function's own task, on an event loop
 
     @abstractmethod
     def now(self) -> float:
@@ -192,7 +193,6 @@ class LoopRuntime(Runtime):
 
     def __init__(self, request: Request) -> None:
         super().__init__(request)
-        self.root: Any = None
         self.on_timer: list[Callable[[LoopTimer], None]] = []
         self.has_set_timer = False
         self._timers: list[LoopTimer] = []

@@ -97,17 +97,19 @@ def test_a_refunded_order_ships_only_by_force(play: Play) -> None:
 
 
 @on_each_loop
-def test_a_replay_stops_where_the_exception_is_gone(play: Play) -> None:
+def test_a_replay_stops_where_the_exception_is_gone(play: Play, loop: str) -> None:
     """It never escaped: the node crashed in the refund, or the run went on to wait."""
 
     async def test(shop: Shop) -> None:
-        cases = (
+        cases = [
             (order, "during_the_refund"),
             (order, "during_the_refund_in_a_handler"),
             (order, "swallowed_after_the_refund"),
             (order, "in_an_interrupted_sibling"),
             (blocking, True),
-        )
+        ]
+        if loop == "asyncio":
+            cases.append((order, "in_a_task_that_is_awaited_later"))
         for given in cases:
             handle = await shop.start(*given)
             shop.cluster.crash("a")
@@ -137,6 +139,19 @@ def test_force_covers_only_the_attempt_that_it_starts(play: Play) -> None:
     play(test)
 
 
+def test_a_failed_refund_may_have_had_its_effect(play: Play) -> None:
+    """Its failure hides the bug, and a retry would only repeat that step."""
+
+    async def test(shop: Shop) -> None:
+        handle = await shop.start(order, "in_a_refund_that_fails")
+        shop.fix()
+        await handle.retry()
+        await fails(handle, FORCE)
+        assert shop.done == REFUNDED
+
+    play(test)
+
+
 def test_a_deploy_does_not_lift_the_compensation_of_a_failed_step(play: Play) -> None:
     """The new code no longer has the step whose failure a replay would repeat."""
 
@@ -151,14 +166,17 @@ def test_a_deploy_does_not_lift_the_compensation_of_a_failed_step(play: Play) ->
 
 
 @on_each_loop
-def test_ordinary_programs_continue(play: Play) -> None:
+def test_ordinary_programs_continue(play: Play, loop: str) -> None:
     """They have an alert, a fallback, or a cleanup that ran without an exception."""
     expected = {
         "with_an_alert": ["charge", "alert", "ship"],
         "with_a_fallback": ["charge", "default", "added", "ship"],
         "with_a_late_fallback": ["charge", "default", "ship"],
         "in_a_replay": ["hold", "release"],
+        "after_a_timeout": ["release", "ship"],
     }
+    if loop == "asyncio":
+        expected["with_a_fallback_in_a_task"] = ["default", "ship"]
 
     async def test(shop: Shop) -> None:
         for name, steps in expected.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
@@ -38,6 +39,10 @@ def shape(function: Callable[[Run], Awaitable[Any]]) -> Callable[[Run], Awaitabl
 
 def loop() -> loops.Trio | loops.Asyncio:
     return loops.Trio() if trio.lowlevel.in_trio_task() else loops.Asyncio()
+
+
+def shielded() -> Any:
+    return trio.CancelScope(shield=True) if trio.lowlevel.in_trio_task() else nullcontext()
 
 
 async def do(run: Run, name: str, **options: Any) -> None:
@@ -143,7 +148,7 @@ async def beside(run: Run, wait: Callable[[], Awaitable[Any]]) -> None:
         try:
             await wait()
         finally:
-            with trio.CancelScope(shield=True) if trio.lowlevel.in_trio_task() else nullcontext():
+            with shielded():
                 await do(run, "refund")
 
     await loop().run_branches("group", [hold, partial(sell, run)])
@@ -239,6 +244,52 @@ async def with_a_late_fallback(run: Run) -> None:
         await do(run, "ship")
 
     await loop().run_branches("group", [late, other])
+
+
+@shape
+async def with_a_fallback_in_a_task(run: Run) -> None:
+    async def look_up() -> None:
+        try:
+            bug()
+        except KeyError:
+            await do(run, "default")
+
+    task = asyncio.create_task(look_up())
+    await asyncio.sleep(0.05)
+    await task
+    await run.wait_for_signal("go")
+    await do(run, "ship")
+
+
+@shape
+async def in_a_task_that_is_awaited_later(run: Run) -> None:
+    task = asyncio.create_task(in_except(run))
+    await asyncio.sleep(0.05)
+    await run.wait_for_signal("go")
+    await task
+
+
+@shape
+async def after_a_timeout(run: Run) -> None:
+    async def hold() -> None:
+        try:
+            await run.sleep("hold", "1d")
+        finally:
+            with shielded():
+                await do(run, "release")
+
+    await loop().move_on_after(0.1, hold)
+    bug()
+    await do(run, "ship")
+
+
+@shape
+async def in_a_refund_that_fails(run: Run) -> None:
+    def refund() -> None:
+        note("refund")
+        raise GiveUp("the bank's response was lost")
+
+    await undoing(run, lambda: run.step("refund", refund))
 
 
 @shape
