@@ -36,7 +36,7 @@ OPTIONS: Final = {
         "true", "false", "Whether a run may continue after it has cleaned up for an exception."
     ),
     "async_concurrency": Option(
-        "as if sync", "100", "How many async jobs and runs of a queue run at once."
+        "as if sync", "100", "The limit on concurrent async jobs and runs of a queue."
     ),
 }
 

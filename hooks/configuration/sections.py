@@ -189,7 +189,7 @@ class HooksConfig:
     async_concurrency: int | None = setting(
         integer(1, ASYNC_CONCURRENCY_MAX),
         None,
-        "How many async jobs and runs of a queue run at once on this node. By default it is"
+        "This node's limit on concurrent async jobs and runs of a queue. By default it is"
         " `TREMULA_ASYNC_CONCURRENCY`, or else only each handler's `concurrency` limits them.",
     )
     required: bool = setting(

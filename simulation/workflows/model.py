@@ -125,7 +125,7 @@ class _Model:
                 return self._call(statement, past, is_cleanup)
 
     def _bug(self, bug: Bug, past: set[str]) -> set[str]:
-        """Check that the fixed code goes on only after a harmless cleanup or a mere fallback."""
+        """Check that the fixed code continues only after a harmless cleanup or a mere fallback."""
         self._calls |= {call.name for call in (bug.cleanup, *calls_in(bug.beside))}
         if not bug.stops_run:
             return self._block((*filter(None, [bug.rest]), bug.after), past, is_cleanup=False)

@@ -54,7 +54,7 @@ class JournaledCall(ABC):
 
     @property
     def can_fail_unattended(self) -> bool:
-        """Whether its work goes on in a dead run, and a failure of that work would be raised."""
+        """Whether its work continues in a dead run, and a failure of that work would be raised."""
         return False
 
     def is_registered(self, entry: ReplayEntry) -> bool:

@@ -5,9 +5,9 @@ them again. Any other exception, such as a `KeyError` between two steps, may be 
 attempt. The function would then ship the order that its `except` block has refunded.
 
 So a step, a call or a child that handles such an exception is *marked* before it starts. If the
-function goes on after the handler, the exception was *swallowed*, and the mark names the entry that
-follows. A replay has *skipped* a mark unless it makes that call under an exception again, or
-arrives at the following entry. The run's recorded rule says whether it may then go on.
+function continues after the handler, the exception was *swallowed*, and the mark names the entry
+that follows. A replay has *skipped* a mark unless it makes that call under an exception again, or
+arrives at the following entry. The run's recorded rule says whether it may then continue.
 """
 
 from __future__ import annotations

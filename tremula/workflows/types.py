@@ -52,7 +52,7 @@ class StepOptions(TypedDict, total=False):
     harmless: bool
     """True declares that it undoes nothing, so the run may continue after it ran as cleanup."""
     raises: type[Exception] | tuple[type[Exception], ...]
-    """Exceptions that end the step at once, and that `run.step` raises in place of `StepFailed`."""
+    """Exceptions that end the step immediately. `run.step` raises them in place of `StepFailed`."""
 
 
 class WaitOptions(TypedDict, total=False):

@@ -85,7 +85,7 @@ def abort(
         " WHERE run = ? AND restarts = ? AND name = ? AND state = ?",
         [(fatal, run.id, run.restarts, name, FAILED) for name in names],
     )
-    if apply.version >= WAITING_CHILDREN_SINCE:  # they go on, and may fail before the retry
+    if apply.version >= WAITING_CHILDREN_SINCE:  # they continue, and may fail before the retry
         apply.connection.executemany(
             "UPDATE workflow_entries SET is_fatal = ?"
             " WHERE run = ? AND restarts = ? AND name = ? AND state = ? AND kind = 'children'",

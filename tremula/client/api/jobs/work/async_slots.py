@@ -25,7 +25,7 @@ OPTION: Final = "async_concurrency"
 
 
 class AsyncLimit(NamedTuple):
-    """How many async jobs of a queue run at once, and which jobs those are."""
+    """The limit on concurrent async jobs of a queue, and which jobs those are."""
 
     jobs_max: int
     is_async: Mapping[str | None, bool]  # for each function, by its job name or pattern
