@@ -177,11 +177,11 @@ class Translator:
 
     def _member(self, data: Any, union: Shape) -> Shape:
         """Return the member of a union that reads some data."""
-        closest = partial(min, union.choices, key=partial(_distance, data))
+        member = min(union.choices, key=partial(_distance, data))
         if not (union.type == "union" and union.owner.has_aliases):  # or has a discriminator
-            return closest()
+            return member
         if (key := (id(data), union)) not in self.decided:
-            rivals = self.rivals(data, member := closest(), union.choices)
+            rivals = self.rivals(data, member, union.choices)
             self.decided[key] = next(filter(partial(self._accepts, data), rivals), member)
         return cast(Shape, self.decided[key])
 
