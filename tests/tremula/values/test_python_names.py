@@ -169,6 +169,7 @@ def test_a_union_prefers_the_owner_of_a_name(holder: Any, aliased: Any, plain: A
         (lambda kind: dict[str, kind | None], {"a": {"id": ID}}),
         (lambda kind: Annotated[kind, "note"], {"id": ID}),
         (model_with, {"part": {"id": ID}}),
+        (dataclass_with, {"part": {"id": ID}}),
     ],
 )
 def test_a_union_looks_inside_its_members(
@@ -217,9 +218,15 @@ def test_a_discriminator_decides_before_the_names() -> None:
     assert decode({"part": {"kind": "old", "id": "a"}}, kind).part.id == "a"
 
 
-def test_a_dict_takes_no_object_from_a_class() -> None:
-    """It would accept every value that was stored before the alias."""
-    assert decode({"id": "a"}, dict[str, Any] | Document) == Document(_id="a")
+@HOLDERS
+def test_a_dict_owns_all_of_its_names(holder: Any) -> None:
+    """Reading it as the class would rename them."""
+    for union, part in (
+        (Required | dict[str, str], {"id": "a"}),
+        (list[Required] | list[dict[str, str]], [{"id": "a"}]),
+    ):
+        assert update({"part": part}, holder(union)) == {"part": part}
+    assert decode({"_id": "a"}, Required | dict[str, str]) == Required(_id="a")
 
 
 def test_an_alias_wins_and_the_name_beside_it_is_kept() -> None:

@@ -69,7 +69,7 @@ def decode(data: Any, hint: Any) -> Any:
         members = sorted(arguments, key=partial(_distance, data))
         for index, member in enumerate(members, 1):
             others = [each for each in members[index:] if each is not type(None)]
-            if others and isinstance(data, dict | list) and models.has_aliases(member):
+            if others and isinstance(data, dict | list) and models.may_fall_back(data, member):
                 for rival in models.Translator().rivals(data, member, others):
                     with suppress(*models.REJECTIONS):
                         return decode(data, rival)

@@ -10,17 +10,18 @@ the zone of a time, which is stored as a suffix like "[Europe/Paris]", and the d
 
 import json
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import is_dataclass
 from datetime import datetime, time
 from decimal import Decimal
-from functools import partial
+from functools import lru_cache, partial
 from itertools import product
 from math import inf
 from typing import Any, Final, cast
 
 from tremula.values.typed_json import hints, numbers, times
-from tremula.values.typed_json.records import is_model, stored_fields
+from tremula.values.typed_json.records import is_model
 from tremula.values.typed_json.shapes import Path, Shape, item_at, schema_of, without_python_names
 from tremula.values.zoned_json import PlainTime
 
@@ -29,6 +30,7 @@ NUMBER: Final = "tremulanumber"  # one word, which a validator that converts nam
 REJECTIONS: Final = (TypeError, ValueError, ArithmeticError, AttributeError, LookupError)
 _FALLBACK: Final = 1  # this and the next: the claims of a class to a stored name
 _OWN: Final = 2
+_HINTS_MAX: Final = 1_000  # a generic class can refer to ever deeper versions of itself
 _TRANSLATED: Final = (list, dict, float)
 _MOMENTS: Final[dict[str, type[datetime] | type[time]]] = {"datetime": datetime, "time": time}
 
@@ -69,13 +71,37 @@ def validate_numbered(data: Any, kind: Any) -> tuple[Any, list[dict[str, Any]]]:
     return Translator(objects).validate(data, kind, extra="allow"), objects
 
 
-def has_aliases(hint: Any, outer: tuple[Any, ...] = ()) -> bool:
-    """Whether an annotation is a model with aliases at any depth, or a container of one."""
-    kind, arguments = hints.resolve(hint)
-    if is_model(kind):
-        return schema_of(kind).has_aliases
-    inner = (each for each in arguments if each not in outer)  # a `type` statement can recur
-    return any(has_aliases(each, (*outer, hint)) for each in inner)
+def may_fall_back(data: Any, hint: Any) -> bool:
+    """Whether data has a name that a model in an annotation has only in Python. Hot path."""
+    try:
+        names = _aliased_names(hint)
+    except TypeError:  # its metadata cannot be hashed
+        names = _aliased_names.__wrapped__(hint)
+    return bool(names) and _has_key(data, names)
+
+
+@lru_cache(1_024)
+def _aliased_names(hint: Any) -> set[str]:
+    names: set[str] = set()
+    found = [hint]
+    for kind, arguments in map(hints.resolve, found):  # it grows meanwhile
+        if is_model(kind):
+            names |= schema_of(kind).aliased_names
+        else:
+            inner = (*arguments, *_declared(kind, arguments).values())
+            found += [each for each in inner if each not in found]
+        del found[_HINTS_MAX:]
+    return names
+
+
+def _declared(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
+    """Return the annotations of a dataclass or a TypedDict."""
+    if not (isinstance(kind, type) and (is_dataclass(kind) or hints.is_typed_dict(kind))):
+        return {}
+    try:
+        return hints.field_hints(kind, arguments)
+    except hints.UnknownName:  # a read that needs them reports that
+        return dict.fromkeys(kind.__annotations__, Any)
 
 
 def dataclass_fields(data: dict[str, Any], shape: Shape) -> dict[str, Any]:
@@ -111,10 +137,12 @@ class Translator:
     def __init__(self, numbered: list[dict[str, Any]] | None = None) -> None:
         self._has_objects = False  # times or decimals, so the result is not JSON data
         self._numbered = numbered
+        self._may_fall_back = True
         # By the id of an object: the names that a class skips, or the member that a union picks.
         self.decided: dict[tuple[int, Shape], Any] = {}
 
     def validate(self, data: Any, kind: Any, **options: Any) -> Any:
+        self._may_fall_back = may_fall_back(data, kind)
         data = self._translate(data, schema_of(kind).root)
         if self._has_objects:
             return kind.model_validate(data, strict=False, **options)
@@ -154,14 +182,18 @@ class Translator:
         items = data if isinstance(data, list) else data.values()
         if not isinstance(member, Shape):
             kind, arguments = hints.resolve(member)
-            declared = stored_fields(kind) or getattr(kind, "__annotations__", ())  # of a TypedDict
             if is_model(kind):
                 yield from self._claims(data, schema_of(kind).root)
-            elif declared and isinstance(data, dict):
-                yield from (((id(data), name), _OWN) for name in data.keys() & declared)
-            else:
-                for item, hint in product([data] if kind in hints.UNIONS else items, arguments):
+            elif kind in hints.UNIONS or isinstance(data, list):
+                for item, hint in product([data] if kind in hints.UNIONS else data, arguments):
                     yield from self._claims(item, hint)
+            else:
+                declared = _declared(kind, arguments)
+                if not declared and isinstance(kind, type) and issubclass(kind, Mapping):
+                    declared = dict.fromkeys(data, hints.mapping_hints(arguments)[1])
+                for name in data.keys() & declared:
+                    yield (id(data), name), _OWN
+                    yield from self._claims(data[name], declared[name])
         elif member.choices:
             yield from self._claims(data, self._member(data, member))
         elif member.fields and isinstance(data, dict):
@@ -178,7 +210,7 @@ class Translator:
     def _member(self, data: Any, union: Shape) -> Shape:
         """Return the member of a union that reads some data."""
         member = min(union.choices, key=partial(_distance, data))
-        if not (union.type == "union" and union.owner.has_aliases):  # or has a discriminator
+        if union.type != "union" or not self._may_fall_back:  # the first has a discriminator
             return member
         if (key := (id(data), union)) not in self.decided:
             rivals = self.rivals(data, member, union.choices)
@@ -253,6 +285,14 @@ class Translator:
             elif path[:1] not in taken:
                 item_at(items[path[:1]], path[1:-1])[path[-1]] = item
         return _nest(items) if shape.entered_names else {path[0]: items[path] for path in items}
+
+
+def _has_key(data: Any, names: set[str]) -> bool:
+    """Whether an object at any depth has one of these names."""
+    if isinstance(data, dict):
+        return not names.isdisjoint(data) or _has_key(list(data.values()), names)
+    items = data if isinstance(data, list) else ()
+    return any(_has_key(item, names) for item in items if isinstance(item, dict | list))
 
 
 def _distance(data: Any, shape: Shape) -> float:

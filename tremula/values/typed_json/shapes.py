@@ -251,8 +251,11 @@ class ClassSchema:
         return {node["cls"]: self.shape(node, _EMPTY) for node in nodes}
 
     @cached_property
-    def has_aliases(self) -> bool:
-        return any("validation_alias" in node for node in self._nodes)
+    def aliased_names(self) -> set[str]:
+        """The names in Python of the fields that have an alias, in all of its classes."""
+        records = (self.shape(node, _EMPTY) for node in self._nodes if "fields" in node)
+        fields = (field for record in records for field in record.fields.values())
+        return {each.name for each in fields if (each.name,) not in each.read_from}
 
     @cached_property
     def reads_in_place(self) -> bool:
