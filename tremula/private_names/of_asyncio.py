@@ -50,9 +50,9 @@ def children_of(gather: Any) -> list[asyncio.Future[Any]]:
     return list(gather._children)
 
 
-def is_unretrieved(future: asyncio.Future[Any]) -> bool:
-    """Check whether a task has an exception that nothing has awaited or asked for."""
-    return bool(future._log_traceback)
+def unretrieved_error(future: asyncio.Future[Any]) -> BaseException | None:
+    """Return a task's exception if nothing has awaited or asked for it, and leave it so."""
+    return future._exception if future._log_traceback else None
 
 
 def was_cancelled(gather: Any) -> bool:
@@ -144,9 +144,9 @@ async def _probe() -> None:
     _expect("_GatheringFuture._children", lambda: children_of(gathered) == [blocker])
     failed = asyncio.get_running_loop().create_future()
     failed.set_exception(LookupError())
-    _expect("Future._log_traceback", lambda: is_unretrieved(failed))
+    _expect("Future._exception", lambda: isinstance(unretrieved_error(failed), LookupError))
     failed.exception()
-    _expect("Future._log_traceback", lambda: not is_unretrieved(failed))
+    _expect("Future._log_traceback", lambda: unretrieved_error(failed) is None)
 
     errors: list[BaseException] = []
     held = asyncio.gather(asyncio.get_running_loop().create_future())

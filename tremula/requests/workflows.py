@@ -275,7 +275,7 @@ def workflow_rename(group: str, run: Count, token: Count, name: str, new_name: s
     Return False if there is no such wait, or the new name is taken."""
 
 
-@_from_worker("workflow.note", "operations:note", GROWS, since=12)
+@_from_worker("workflow.note", "operations:note", GROWS, since=12, arguments_since=(16,))
 def workflow_note(
     group: str,
     run: Count,
@@ -284,9 +284,10 @@ def workflow_note(
     warnings: list[tuple[str, str]],
     status: str | None = None,
     deadline_ms: Count | None = None,
+    swallowed: list[tuple[Count, Count]] | None = None,
 ) -> Done:
     """Record received outcomes and warnings by the name of their entry, the run's status as JSON,
-    and a deadline for a run that was started without one."""
+    a deadline for a run that was started without one, and `swallowed_at` by an entry's number."""
 
 
 @Request(

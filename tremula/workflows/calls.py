@@ -24,6 +24,7 @@ class JournaledCall(ABC):
 
     has_side_effects = False
     is_harmless = False  # as cleanup, it undoes nothing
+    declared_error: Exception | None = None  # that it has raised as its outcome
 
     def __init__(self, journal: Journal, name: str, kind: str, fingerprint: int = 0) -> None:
         self.journal = journal

@@ -13,6 +13,7 @@ arrives at the following entry. The run's recorded rule says whether it may then
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from tremula.limits.workflows import RECEIPTS_MAX
@@ -143,14 +144,31 @@ class Cleanups:
         skipped = self._skipped(call.task)
         if skipped and not await self._comes_before(skipped):
             await self._pass(skipped)
-        lineage = [call.task, *self._runtime.ancestors(call.task)]
+        call.swallowed += islice(self._ended_before(call.task), RECEIPTS_MAX - len(call.swallowed))
+
+    def on_replayed(self, call: JournaledCall, entry: ReplayEntry) -> None:
+        """Note that a recorded call follows a handler. No write of its own will say so."""
+        if self._unswallowed and call not in self._in_handlers:
+            numbers = self._ended_before(call.task)
+            self._journal.swallowed += [(number, entry.number) for number in numbers]
+
+    def on_suspended(self, waiting: list[JournaledCall]) -> None:
+        """Note the handlers whose branches have returned, because no call may follow for days."""
+        entries = [call.entry for call in waiting if call.entry is not None]
+        if self._unswallowed and entries and self._in_handlers.isdisjoint(waiting):
+            root = self._runtime.root  # it may still be in a handler of its own
+            if all(each.task is not root for each in self._unswallowed.values()):
+                numbers = self._ended_before(root)
+                self._journal.swallowed += [(number, entries[0].number) for number in numbers]
+
+    def _ended_before(self, task: Any) -> Iterator[int]:
+        """Yield and forget the marks of the handlers that a task has outlasted."""
+        lineage = [task, *self._runtime.ancestors(task)]
         for cleanup, handler in list(self._unswallowed.items()):
-            if cleanup.entry is None or len(call.swallowed) >= RECEIPTS_MAX:
-                continue
-            if self._follows(lineage, handler):
+            if cleanup.entry is not None and self._follows(lineage, handler):
                 del self._unswallowed[cleanup]
                 if cleanup.name in self._marked:
-                    call.swallowed.append(cleanup.entry.number)
+                    yield cleanup.entry.number
 
     async def admit_end(self) -> None:
         """Let the function return or restart, or end the attempt."""

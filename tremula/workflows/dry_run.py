@@ -46,6 +46,7 @@ class _DryRun(Execution):
             real.attempt.runtime, real.attempt.queue, real.attempt.job_id, 0, None
         )
         journal.cursors = {}
+        journal.swallowed = []
         super().__init__(journal, _never_nested, strict_replay=False, has_rule=False)
         self.is_found: bool | None = None
         self._wanted = wanted

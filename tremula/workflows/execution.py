@@ -72,6 +72,7 @@ class Execution:
             self.scheduler = TaskScheduler(journal, self.cancellation, self._runtime)
         else:
             self.scheduler = Scheduler(journal, self.cancellation)
+        self.scheduler.on_suspended = self.cleanups.on_suspended
 
     async def run(self, function: Callable[[], Awaitable[Any]]) -> Outcome[Any]:
         async def main() -> Any:
@@ -128,6 +129,8 @@ class Execution:
         has_raised = True
         try:
             entry = call.entry
+            if entry is not None:
+                self.cleanups.on_replayed(call, entry)
             if entry is not None and entry.fingerprint not in (None, call.fingerprint):
                 await self._report_other_arguments(call)
             if entry is None or not entry.has_ended or self.scheduler.is_behind_timer(entry):
@@ -138,6 +141,8 @@ class Execution:
         except StepFailed:  # that of a hook is also among REFUSALS
             raise
         except REFUSALS as error:
+            if error is call.declared_error:
+                raise
             raise self.attempt.give_up(f'"{call.name}" was refused: {error.message()}') from None
         finally:
             self.history.closed(call)

@@ -5,7 +5,7 @@ replays their outcomes. Besides entries, the worker reports:
 
 - *Receipts*: pairs of an entry's name and its position in the order in which the function got its
   outcomes. They travel with the next write.
-- *Notes*: the run's status and warnings, which need a request of their own.
+- *Notes*: the run's status, warnings and swallowed exceptions, which need their own request.
 
 A cluster stores these only from entry version 12 of its Raft log (release 0.5). `has_details` says
 whether it does.
@@ -72,6 +72,7 @@ class Journal:
         self.needs_force = False  # an earlier attempt has stopped the run after its cleanup
         self.status: str | None = None  # as the function has last set it
         self.receipts: list[tuple[str, int]] = []  # these go out with the next write
+        self.swallowed: list[tuple[int, int]] = []  # marks, with the entries that follow them
         self._published_status: str | None = None
         self._warnings: list[tuple[str, str]] = []
         self._is_cancelling = self.begun.is_cancelled  # as of the last poll
@@ -198,7 +199,8 @@ class Journal:
         """Whether there is more to report than the next write can carry."""
         if not self.has_details:
             return False
-        return bool(self._warnings or self._new_status()) or len(self.receipts) > RECEIPTS_MAX
+        has_news = self._warnings or self.swallowed or self._new_status()
+        return bool(has_news) or len(self.receipts) > RECEIPTS_MAX
 
     async def send_notes(self, *, with_receipts: bool = False) -> None:
         """Record the status and warnings, and optionally receipts that no write will carry."""
@@ -206,7 +208,11 @@ class Journal:
             status = self._new_status()
             warnings = self._warnings[:RECEIPTS_MAX]
             del self._warnings[:RECEIPTS_MAX]
-            await self.attempt.send("workflow.note", self.take_receipts(), warnings, status)
+            arguments: list[object] = [self.take_receipts(), warnings, status]
+            if self.swallowed:
+                arguments += [None, self.swallowed[:RECEIPTS_MAX]]
+                del self.swallowed[:RECEIPTS_MAX]
+            await self.attempt.send("workflow.note", *arguments)
             self._published_status = status or self._published_status
 
     def _new_status(self) -> str | None:

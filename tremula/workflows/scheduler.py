@@ -35,6 +35,7 @@ class Scheduler:
 
     def __init__(self, journal: Journal, cancellation: Cancellation) -> None:
         self.interruptions = Interruptions(journal)
+        self.on_suspended: Callable[[list[JournaledCall]], None] = lambda waiting: None
         self._journal = journal
         self._attempt = journal.attempt
         self._cancellation = cancellation
@@ -134,6 +135,7 @@ class Scheduler:
         journal = self._journal
         for call in waiting:
             call.on_suspended()
+        self.on_suspended(waiting)
         if journal.replay.unreached:
             wanted = {on for call in waiting if isinstance(call, WaitCall) for on in call.sources}
             await deploys.release_signals(journal, journal.replay.unreached, wanted)

@@ -208,7 +208,7 @@ class StepCall(JournaledCall):
             return
         await self._record(result=stored, error=_describe(error))
 
-    def _declared_error(self, entry: ReplayEntry) -> Exception | None:
+    def _decode_error(self, entry: ReplayEntry) -> Exception | None:
         if self._declared is None or entry.result is None:
             return None
         try:
@@ -326,7 +326,7 @@ class StepCall(JournaledCall):
 
     async def result(self, entry: ReplayEntry) -> Any:
         if entry.state == FAILED:
-            declared = self._declared_error(entry)
+            declared = self.declared_error = self._decode_error(entry)
             raise StepFailed(self.name, entry.error or "") if declared is None else declared
         if entry.result is None:
             return None

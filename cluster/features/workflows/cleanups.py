@@ -12,13 +12,15 @@ They contain no data of the run, so nothing in them is redacted or erased.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 import apsw
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.features.workflows.table import EntryRow
+from tremula.limits.workflows import RECEIPTS_MAX
+from tremula.values.arguments import is_count
 
 SINCE: Final = 16  # entry version
 
@@ -66,12 +68,18 @@ def mark(apply: ApplyContext, entry: EntryRow) -> None:
     apply.execute(statement, (entry.run, entry.number))
 
 
-def mark_swallowed(apply: ApplyContext, entry: EntryRow, numbers: Sequence[int]) -> None:
-    """Record the entry with which the function has gone on after the handler of these entries."""
+def is_list_of_pairs(given: object) -> bool:
+    if not (isinstance(given, list) and len(given) <= RECEIPTS_MAX):
+        return False
+    return all(type(each) is list and [*map(is_count, each)] == [True, True] for each in given)
+
+
+def mark_swallowed(apply: ApplyContext, run_id: int, pairs: Iterable[Sequence[int]]) -> None:
+    """Record, for the number of each marked entry, that of the entry which follows its handler."""
     apply.connection.executemany(
         "UPDATE workflow_cleanups SET swallowed_at = ?"
         " WHERE run = ? AND number = ? AND swallowed_at IS NULL",
-        [(entry.number, entry.run, number) for number in numbers],
+        [(following, run_id, number) for number, following in pairs],
     )
 
 

@@ -111,7 +111,7 @@ def store(apply: ApplyContext, run: RunRow, entry: EntryRow, call: CallDetails) 
     if not call.retry_after_cleanup:
         cleanups.forbid_retries(apply, run.id)
     if call.swallowed:
-        cleanups.mark_swallowed(apply, entry, call.swallowed)
+        cleanups.mark_swallowed(apply, run.id, [(each, entry.number) for each in call.swallowed])
 
 
 def set_detail(

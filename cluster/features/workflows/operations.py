@@ -280,6 +280,7 @@ def note(
     warnings: Any,
     status: Any = None,
     deadline_ms: Any = None,
+    swallowed: Any = None,
 ) -> bool | Rejection:
     """Apply `workflow.note`: store details of entries, and the run's status and deadline."""
     if not details.is_list_by_name(receipts, is_count):
@@ -290,6 +291,10 @@ def note(
         return malformed(f"status: expected at most {STATUS_BYTES_MAX} bytes of JSON")
     if deadline_ms is not None and not _is_duration(deadline_ms):
         return malformed(f"deadline_ms: expected at most {DELAY_MS_MAX}")
+    if swallowed is not None and not cleanups.is_list_of_pairs(swallowed):
+        return malformed(f"swallowed: expected at most {RECEIPTS_MAX} pairs of numbers")
+    if swallowed:
+        cleanups.mark_swallowed(apply, run.id, swallowed)
     for name, position in receipts:
         details.set_detail(apply, run, name, "position", position)
     for name, text in warnings:

@@ -241,8 +241,8 @@ class AsyncioRuntime(LoopRuntime):
     def dropped_by(self, waiter: Any) -> Dropped | None:
         """A `gather` raises only its first exception, and a task's own may never be awaited."""
         if not introspection.is_gather(waiter):
-            is_dropped = introspection.is_unretrieved(waiter)
-            return Dropped([waiter.exception()], None) if is_dropped else None
+            error = introspection.unretrieved_error(waiter)
+            return None if error is None else Dropped([error], None)
         raised = _error_of(waiter)
         if raised is None:
             return None

@@ -8,6 +8,7 @@ from datetime import date
 from typing import Any
 
 from tremula import BlockingRun, Decline, Retry, Run, StepFailed, current_step, workflow
+from tremula.errors import Malformed
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +55,13 @@ async def outcomes(run: Run) -> list[Any]:
     async def unstorable() -> None:
         raise LookupError(object())
 
+    async def look_up() -> None:
+        raise Malformed("a request of the step")
+
     steps: dict[str, tuple[Any, Any]] = {
         "own": (lambda: reserve("own"), OutOfStock),
         "decline": (decline, (Exception, Decline)),
+        "refusal": (look_up, Malformed),
         "undeclared": (lambda: reserve("undeclared"), KeyError),
         "timeout": (hang, TimeoutError),
         "result": (object, Exception),
@@ -70,6 +75,8 @@ async def outcomes(run: Run) -> list[Any]:
             seen.append([str(error), error.item == BOOK])
         except Decline as error:
             seen.append([error.reason, error.details])
+        except Malformed as error:  # like a refusal of the run's own requests
+            seen.append([type(error).__name__])
         except StepFailed as error:
             seen.append([error.error_type])
     await run.sleep("replay", "1s")

@@ -174,6 +174,8 @@ def test_ordinary_programs_continue(play: Play, loop: str) -> None:
         "with_a_late_fallback": ["charge", "default", "ship"],
         "in_a_replay": ["hold", "release"],
         "after_a_timeout": ["release", "ship"],
+        "with_a_fallback_beside_a_wait": ["default", "ship"],
+        "with_a_fallback_in_a_replay": ["charge", "default", "ship"],
     }
     if loop == "asyncio":
         expected["with_a_fallback_in_a_task"] = ["default", "ship"]
@@ -184,7 +186,9 @@ def test_ordinary_programs_continue(play: Play, loop: str) -> None:
             shop.fix()
             await handle.signal("go")
             await shop.cluster.sleep(0.4)
-            shop.fix(is_fixed=name != "in_a_replay")
+            shop.fix(is_fixed="in_a_replay" not in name)
+            if name == "with_a_fallback_in_a_replay":
+                await handle.signal("end")
             await handle.wait(timeout=LONG)
             assert shop.done == steps
 

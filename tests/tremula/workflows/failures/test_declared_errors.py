@@ -123,7 +123,7 @@ def test_a_declared_exception_is_an_outcome(monkeypatch: pytest.MonkeyPatch) -> 
         async with cluster.client() as client:
             handle = await client.start_workflow(raising_flows.outcomes)
             assert await handle.wait(timeout=LONG) == [
-                ["2 of book", True], ["too little", {"missing": 4}],
+                ["2 of book", True], ["too little", {"missing": 4}], ["Malformed"],
                 ["OutOfStock"], ["TimeoutError"], ["GiveUp"], ["GiveUp"],
             ]  # fmt: skip
             blocking = await client.start_workflow(raising_flows.blocking)

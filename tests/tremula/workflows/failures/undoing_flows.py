@@ -262,6 +262,30 @@ async def with_a_fallback_in_a_task(run: Run) -> None:
 
 
 @shape
+async def with_a_fallback_beside_a_wait(run: Run) -> None:
+    async def look_up() -> None:
+        try:
+            bug()
+        except KeyError:
+            await do(run, "default")
+
+    await loop().run_branches("group", [look_up, partial(run.wait_for_signal, "go")])
+    await do(run, "ship")
+
+
+@shape
+async def with_a_fallback_in_a_replay(run: Run) -> None:
+    try:
+        if is_fixed():
+            raise KeyError("only in a replay")
+    except KeyError:
+        await do(run, "default")
+    await do(run, "charge")
+    await loop().run_branches("group", [partial(run.wait_for_signal, n) for n in ("go", "end")])
+    await do(run, "ship")
+
+
+@shape
 async def in_a_task_that_is_awaited_later(run: Run) -> None:
     task = asyncio.create_task(in_except(run))
     await asyncio.sleep(0.05)
