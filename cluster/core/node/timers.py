@@ -27,6 +27,7 @@ from pubsub import retention, retention_rules
 from pubsub.consumer_groups import competing, membership, purging, replays
 from pubsub.publishing import delayed, message_ids, replies
 from tremula.errors import TremulaError
+from tremula.values.rejection import Rejection
 from tremula.limits.events import REPLAY_STEP_EVENTS_MAX, RETENTION_SLICE_BATCHES_MAX
 from tremula.requests.features import load_plugins
 
@@ -249,6 +250,6 @@ class LeaderTimers:
         result = await self._client.propose(name, arguments)
         if isinstance(result, TremulaError):
             return False
-        if not isinstance(result, int):
+        if isinstance(result, Rejection):
             raise AssertionError(f"{name} was refused: {result}")
         return True
