@@ -10,16 +10,18 @@ and never raise on bad input.
 
 from typing import Any, Final
 
-from hooks.configuration.definition import group_name
+from hooks.configuration.definition import group_name, handler_of
 from hooks.limits import REASON_BYTES_MAX
 from hooks.replicated import abandoned, deploys, handler_groups, hazards, key_outcomes, worker_hooks
 from hooks.replicated.registrations import StoredHandler, concerns_residents, find, record_change
 from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.group_state import timer_table
+from pubsub.group_state import call_table, heirs, timer_table
+from pubsub.group_state.group_tables import load_group
 from tremula.events.event import HOOK_DISABLED, HOOK_ENABLED
 from tremula.values.rejection import Rejection
 
+CALLS_SETTLED_SINCE: Final = 16  # entry version
 FAILED_FOR_LONG: Final = "its receiver has failed for long: "
 """The start of the stored reason for disabling a handler. The last error follows it.
 
@@ -89,7 +91,10 @@ def disable(apply: Apply, handler: Any, reason: Any = None) -> bool | Rejection:
 
 
 def forget(apply: Apply, handler: Any) -> bool | Rejection:
-    """Permanently delete a removed handler with its groups, positions, timers and dead letters."""
+    """Permanently delete a removed handler with its groups, positions, timers and dead letters.
+
+    Its waiting calls expire, unless a successor has inherited them.
+    """
     if _find(apply, handler) is None:
         return _unknown(handler)
     connection = apply.connection
@@ -104,8 +109,14 @@ def forget(apply: Apply, handler: Any) -> bool | Rejection:
     if refusal := worker_hooks.refuse_with_workers(connection, handler):
         return refusal
     worker_hooks.delete(connection, handler)
+    addressees = []
+    if apply.version >= CALLS_SETTLED_SINCE:
+        addressees = heirs.keep_heirs(connection, group_name(handler))
     for group in handler_groups.of_handler(connection, handler):
         groups.delete_group(apply, group)
+    for group in addressees:
+        if not (heirs.heirs_of(connection, group) or load_group(connection, group)):
+            call_table.expire_all(connection, str(handler_of(group)))
     for table in ("hooks", "failing_handlers"):
         connection.execute(f"DELETE FROM {table} WHERE name = ?", (handler,))
     connection.execute("DELETE FROM deliveries WHERE handler = ?", (handler,))

@@ -68,6 +68,12 @@ def expire_now(connection: apsw.Connection, call_id: int) -> None:
     connection.execute("UPDATE calls SET due_ms = 0 WHERE id = ?", (call_id,))
 
 
+def expire_all(connection: apsw.Connection, handler: str) -> None:
+    """Like `expire_now`, for all calls that wait for a handler."""
+    statement = "UPDATE calls SET due_ms = 0 WHERE handler = ? AND status IS NULL"
+    connection.execute(statement, (handler,))
+
+
 def find_waiting(connection: apsw.Connection, call_id: int) -> tuple[str, int, bytes | None] | None:
     """Return the handler, deadline and key digest of a call, unless it has ended."""
     query = "SELECT handler, due_ms, key_digest FROM calls WHERE id = ? AND status IS NULL"

@@ -45,6 +45,11 @@ CREATE TABLE IF NOT EXISTS group_sources(
     is_pending INTEGER NOT NULL,     -- it has not inherited that group's position yet
     PRIMARY KEY(group_id, source_id)
 ) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS group_former_names(
+    name TEXT NOT NULL,              -- of a deleted source, whose calls and redeliveries it gets
+    group_id INTEGER NOT NULL,
+    PRIMARY KEY(name, group_id)
+) STRICT, WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS group_starts(
     group_id INTEGER PRIMARY KEY,    -- the group of one node
     floor INTEGER NOT NULL           -- it has passed over the events up to here
@@ -60,6 +65,7 @@ CREATE TABLE IF NOT EXISTS group_former_patterns(
 TABLES_BY_GROUP: Final = (
     "group_inheritances",
     "group_sources",
+    "group_former_names",
     "group_starts",
     "group_former_patterns",
 )
@@ -218,6 +224,11 @@ def add_source(apply: Apply, group: Group, source: Group, *, is_pending: bool) -
         "INSERT INTO group_sources VALUES(?1, ?2, ?3)"
         " ON CONFLICT DO UPDATE SET is_pending = max(is_pending, ?3)",
         (group.id, source.id, is_pending),
+    )
+    apply.connection.execute(
+        "INSERT OR IGNORE INTO group_former_names SELECT name, ? FROM group_former_names"
+        " WHERE group_id = ?",
+        (group.id, source.id),
     )
 
 

@@ -118,7 +118,8 @@ def hook_disable(handler: str, reason: str | None = None) -> Changed:
     for_deployer="handler",
 )
 def hook_forget(handler: str) -> Done:
-    """Delete the groups and dead letters of a handler that no node defines and no worker runs."""
+    """Delete the groups and dead letters of a handler that no node defines and no worker runs.
+    Its waiting calls expire, unless a successor has inherited them."""
 
 
 @Request(

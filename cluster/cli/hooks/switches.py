@@ -48,6 +48,7 @@ async def _forget(cli: Cli, name: HandlerName) -> None:
         await _require_handler(client, name)
         await client.hooks.forget(name)
     cli.out.print_result(f"{name} is forgotten", {"handler": name})
+    cli.out.note("its timers are deleted and its calls expire, unless a successor has them")
 
 
 async def _release(cli: Cli, name: HandlerName) -> None:
