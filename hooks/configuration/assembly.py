@@ -214,7 +214,12 @@ def _with_job_defaults(
     if function is None or handler.gets_events:
         return handler
     policy = policies[function]
-    return replace(handler, job_defaults=policy.defaults, job_schedules=policy.schedules)
+    return replace(
+        handler,
+        job_defaults=policy.defaults,
+        job_schedules=policy.schedules,
+        job_former_names=policy.former_names,
+    )
 
 
 def _schedules(

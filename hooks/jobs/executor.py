@@ -187,5 +187,8 @@ def _policy_of(handler: HandlerDefinition) -> Policy:
     if handler.async_concurrency is not None and handler.has_own_concurrency:
         concurrency = handler.concurrency
     return Policy(
-        concurrency=concurrency, defaults=handler.job_defaults, schedules=handler.job_schedules
+        concurrency=concurrency,
+        defaults=handler.job_defaults,
+        schedules=handler.job_schedules,
+        former_names=handler.job_former_names,
     )

@@ -18,14 +18,14 @@ import apsw
 import msgpack
 
 from pubsub.apply import Apply
-from pubsub.group_state import job_schedules
+from pubsub.group_state import job_renames, job_schedules
 from tremula.jobs.defaults import DERIVES_KEY, UNIQUENESS
 from tremula.jobs.routes import Routes, is_pattern
 from tremula.jobs.states import HELD, READY, RUNNING, SCHEDULED
 from tremula.limits.events import JOB_CODE_VERSIONS_MAX
 
 SINCE: Final = 13  # entry version
-SCHEMA: Final = f"""{job_schedules.SCHEMA}
+SCHEMA: Final = f"""{job_schedules.SCHEMA}{job_renames.SCHEMA}
 CREATE TABLE IF NOT EXISTS job_workers(
     id INTEGER PRIMARY KEY,          -- the newest registration has the highest
     group_id INTEGER NOT NULL,
@@ -62,7 +62,13 @@ CREATE TRIGGER IF NOT EXISTS job_overrides_deleted AFTER DELETE ON jobs BEGIN
     DELETE FROM job_overrides WHERE id = old.id;
 END;
 """
-TABLES_BY_GROUP: Final = ("job_workers", "job_definitions", "job_backfills", "job_schedules")
+TABLES_BY_GROUP: Final = (
+    "job_workers",
+    "job_definitions",
+    "job_backfills",
+    "job_schedules",
+    *job_renames.TABLES_BY_GROUP,
+)
 TIMES: Final = ("delay_ms", "at_ms", "expires_ms", "deadline_ms", "max_age_ms")
 _COLUMNS: Final = "name, owner, position, options, late_options"
 
@@ -162,6 +168,7 @@ def remove_worker(apply: Apply, group_id: int, member: str) -> None:
     ).fetchall()
     for owner, is_superseded in removed:
         _elect(apply, group_id)
+        job_renames.review(apply, group_id)
         if is_superseded:
             job_schedules.prune(apply, group_id, owner)
 

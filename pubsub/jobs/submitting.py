@@ -10,8 +10,17 @@ from typing import Any, Final
 
 from pubsub import chains
 from pubsub.apply import Apply
-from pubsub.group_state import deadlines, fairness, job_definitions, leasing_groups, rates
+from pubsub.group_state import (
+    deadlines,
+    fairness,
+    group_tables,
+    job_definitions,
+    job_renames,
+    leasing_groups,
+    rates,
+)
 from pubsub.group_state import job_tables as tables
+from pubsub.group_state.job_renames import Address
 from pubsub.group_state.job_tables import JobRow, SubmittedData
 from pubsub.group_state.queue import Queue
 from pubsub.jobs import no_defaults
@@ -26,6 +35,7 @@ from tremula.jobs.validation import (
     CANCEL,
     NO_DEFAULTS,
     POLICY,
+    QUEUE_PREFIX,
     REFUSE,
     REPLACE,
     RESCHEDULE,
@@ -44,6 +54,7 @@ EARLIER_KEYS_SINCE: Final = 10
 KEPT_WHEN_FULL_SINCE: Final = 12
 _STORED_OPTIONS: Final = (*POLICY, "unique_ms")
 DEBOUNCE_MAX_FACTOR: Final = 10  # the default of `debounce_max`, as for handlers
+_Content = tuple[bytes, str | None, dict[str, str] | None]  # the payload, its type, and headers
 
 
 def submit(
@@ -71,7 +82,48 @@ def submit(
         return group_id
     if not takes_defaults:
         options[NO_DEFAULTS] = True  # for `record_overrides`
-    elif defaults := job_definitions.defaults_of(apply.connection, group_id, name):
+    content = (payload, content_type, headers)
+    if addresses := job_renames.linked(apply.connection, queue, name):
+        return _submit_renamed(apply, addresses, content, options)
+    return _submit(apply, group_id, (queue, name), content, options)
+
+
+def _submit_renamed(
+    apply: Apply, addresses: list[Address], content: _Content, options: dict[str, Any]
+) -> list[Any] | Rejection:
+    """Submit a job where it has a duplicate, or else where its function is now."""
+    connection, given, key = apply.connection, addresses[0], options.get("unique_key")
+    present = job_renames.successor(connection, given) or given
+    candidates = {}
+    for address in (present, *addresses):
+        if group := group_tables.load_group(connection, QUEUE_PREFIX + address.queue):
+            own_key = key and job_renames.translate_key(key, addresses, address.name)
+            candidates[address] = group.id, own_key
+    unique_ms = options.get("unique_ms")
+    taken = (each for each in candidates if _find_duplicate(apply, *candidates[each], unique_ms))
+    chosen = next(taken, present)
+    group_id, own_key = candidates[chosen]
+    own_options = options if key is None else {**options, "unique_key": own_key}
+    result = _submit(apply, group_id, chosen, content, own_options)
+    if isinstance(result, Rejection):
+        return result
+    job_id, is_new = result
+    if chosen.queue != given.queue:
+        connection.execute("INSERT OR IGNORE INTO job_moves VALUES(?, ?)", (job_id, given.queue))
+    if is_new and chosen != present:  # it has replaced its duplicate
+        job_renames.review(apply, group_id)
+    return result
+
+
+def _submit(
+    apply: Apply, group_id: int, address: tuple[str, str], given: _Content, options: dict[str, Any]
+) -> list[Any] | Rejection:
+    """Submit a job with valid options. Hot path."""
+    queue, name = address
+    payload, content_type, headers = given
+    if NO_DEFAULTS not in options and (
+        defaults := job_definitions.defaults_of(apply.connection, group_id, name)
+    ):
         options = with_defaults(options, defaults, name, payload)
     if not options:
         content = SubmittedData(payload, content_type, headers, {}, apply.meta)

@@ -39,6 +39,7 @@ class Policy(NamedTuple):
     backoff: Sequence[Any] | None = None  # the fields of a `Backoff`
     defaults: str = "{}"  # JSON, so that a policy can be hashed; see `encode_defaults`
     schedules: str = NO_SCHEDULES  # JSON too; see `encode_schedules`
+    former_names: str = "[]"  # JSON too: the queue and the job name of each
 
 
 @dataclass(frozen=True)
@@ -68,6 +69,15 @@ def encode_defaults(options: Mapping[str, Any]) -> str:
     return json.dumps(defaults, sort_keys=True)
 
 
+def parse_former_names(given: object, queue: str, name: str) -> tuple[tuple[str, str], ...]:
+    """Return the queues and names of `renamed_from`. Raises TypeError."""
+    texts = [given] if isinstance(given, str) else given or ()
+    if not (isinstance(texts, list | tuple) and all(isinstance(each, str) for each in texts)):
+        raise TypeError(f'renamed_from: expected "NAME", "QUEUE/NAME" or a list, got {given!r}')
+    found = ((each.rpartition("/")[0] or queue, each.rpartition("/")[2]) for each in texts)
+    return () if is_pattern(name) else tuple(each for each in found if each != (queue, name))
+
+
 def parse_policy(options: Mapping[str, Any]) -> Policy:
     """Return the policy among job options. Raises TypeError or ValueError."""
     given = {name: options[name] for name in options if name.removesuffix("_ms") in _POLICY_OPTIONS}
@@ -91,6 +101,7 @@ class JobDefinition:
     concurrency: int | None
     retry_on: tuple[type[BaseException], ...] | None  # None means all
     schedule: Schedules | None = None
+    former_names: tuple[tuple[str, str], ...] = ()  # each with its queue
     overridden: str | None = None  # the decorator's `defaults`, after `using`
 
     @property
@@ -140,7 +151,10 @@ class JobDefinition:
         policy = parse_policy(self.options)
         schedules = encode_schedules(self.schedule, self._payload_of)
         return policy._replace(
-            concurrency=self.concurrency, defaults=self._defaults, schedules=schedules
+            concurrency=self.concurrency,
+            defaults=self._defaults,
+            schedules=schedules,
+            former_names=json.dumps(self.former_names),
         )
 
     def _payload_of(self, schedule: Schedule) -> object:

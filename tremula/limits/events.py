@@ -133,6 +133,7 @@ JOBS_BACKFILL_SCANNED_MAX: Final = 20_000  # of any queue, among which that comm
 JOB_DEFINITIONS_MAX: Final = 2_000  # functions that are registered for one queue
 JOB_SCHEDULES_MAX: Final = 500  # schedules that the functions of one queue declare
 JOB_DEFINITIONS_BYTES_MAX: Final = 512 * 1024  # of the functions of one worker and queue
+JOB_FORMER_NAMES_MAX: Final = 16  # in the `renamed_from` of one function
 JOB_PATTERNS_MAX: Final = 64  # definitions of one queue whose name is a pattern
 JOB_CODE_VERSIONS_MAX: Final = 32  # different sets of functions that count, per queue and owner
 UNIQUE_JSON_BYTES_MAX: Final = 64 * 1024  # a definition's `unique` compares larger JSON as bytes

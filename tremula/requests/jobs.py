@@ -82,6 +82,7 @@ def job_submit(
     wakes_fetches=True,
     vetoed="job",
     also="job schedules",
+    arguments_since=(16,),
 )
 def job_define(
     queue: str,
@@ -89,11 +90,13 @@ def job_define(
     functions: list[t.JobFunction],
     program: str | None = None,
     queues: list[str] | None = None,
+    renames: dict[str, list[tuple[str, str]]] | None = None,
 ) -> dict[str, str]:
     """Register all functions of a member of the queue's group, until it leaves. Return the names
     that another owner has defined differently, each with that owner. Schedules also need
     `jobs.submit`. `program` names the worker across deploys, and `queues` are all that it serves:
-    its schedules in other queues end once no worker of the caller runs there."""
+    its schedules in other queues end once no worker of the caller runs there. `renames` has the
+    former queues and names of functions, and needs `jobs.work` for those queues."""
 
 
 @Request(

@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol, TypeVar, cast, overload
 from tremula.effects import Effect
 from tremula.events import publisher
 from tremula.events.event import ERASED_TYPE, Event, PublishedData
+from tremula.jobs.definition import parse_former_names
 from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
 from tremula.jobs.parameters import Parameters, is_decorated, split_parameters
@@ -129,10 +130,18 @@ def workflow(
         job(queue, name=name, **options)(handler)
         setattr(handler, WORKFLOW, definition)
         if on is not None:
-            starter = hook(
-                on, name=f"{name or function.__name__}-start", version=options.get("version")
+            own_name = name or function.__name__
+            former = parse_former_names(options.get("renamed_from"), queue, own_name)
+            renamed_from = next((f"{old}-start" for _, old in former if old != own_name), None)
+            mark = hook(
+                on,
+                name=f"{own_name}-start",
+                version=options.get("version"),
+                renamed_from=renamed_from,
             )
-            handler.__tremula_starter__ = starter(lambda given: _start(handler, id, given.event))
+            starter: Any = mark(lambda given: _start(handler, id, given.event))
+            starter.former_groups = [f"{'.'.join(address)}-start" for address in former]
+            handler.__tremula_starter__ = starter
         return handler
 
     return cast(WorkflowDecorator, decorate)

@@ -21,7 +21,8 @@ from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.owners import may_replace
 from cluster.core.machine.apply_context import ApplyContext
 from pubsub.consumer_groups.competing import is_member
-from pubsub.group_state import job_definitions, job_schedules
+from pubsub.group_state import job_definitions, job_renames, job_schedules
+from pubsub.group_state.job_renames import Address
 from pubsub.jobs import backfill
 from pubsub.jobs.changes import queue_by_name
 from tremula.events.event import expand_meta
@@ -34,6 +35,7 @@ from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import (
     JOB_DEFINITIONS_BYTES_MAX,
     JOB_DEFINITIONS_MAX,
+    JOB_FORMER_NAMES_MAX,
     JOB_PATTERNS_MAX,
     JOB_SCHEDULES_MAX,
 )
@@ -52,6 +54,7 @@ def define(
     functions: Any,
     program: Any = None,
     queues: Any = None,
+    renames: Any = None,
 ) -> dict[str, str] | Rejection:
     """Apply `job.define`: register the functions and schedules of the worker `member`.
 
@@ -59,7 +62,8 @@ def define(
     where the worker declares the same options and no schedules, and so loses nothing.
     """
     connection = apply.connection
-    if problem := _validate(functions) or _validate_program(program, queues):
+    problem = _validate(functions) or _validate_program(program, queues)
+    if problem := problem or _validate_renames(renames):
         return malformed(f"job.define: {problem}")
     found = queue_by_name(apply, queue)
     if isinstance(found, Rejection):
@@ -84,6 +88,10 @@ def define(
     schedules = {each["name"]: _schedules_of(queue, each) for each in functions}
     if _count_schedules(connection, found.id, schedules) > JOB_SCHEDULES_MAX:
         return Rejection("limit_exceeded", f"a queue has at most {JOB_SCHEDULES_MAX} schedules")
+    former = {name: [*map(Address._make, (renames or {}).get(name, ()))] for name in options}
+    if job_renames.count_with(connection, queue, former) > JOB_DEFINITIONS_MAX:
+        detail = f"a queue has at most {JOB_DEFINITIONS_MAX} former names of functions"
+        return Rejection("limit_exceeded", detail)
     protected = _protected(connection, found.id, existing, owner)
     refused = _conflicts(list(options), protected)
     job_definitions.add_worker(
@@ -96,6 +104,8 @@ def define(
         options={name: each for name, each in options.items() if name not in refused},
         limits={each["name"]: each.get("concurrency") for each in functions},
     )
+    accepted = {name: each for name, each in former.items() if name not in refused}
+    job_renames.declare(apply, found.id, queue, accepted)
     job_schedules.retry_refused(connection, found.id)
     if program is not None and queues is not None:
         job_schedules.withdraw(apply, owner, program, _groups([queue, *queues]))
@@ -130,6 +140,7 @@ def prune(apply: ApplyContext, queue: Any) -> int | Rejection:
     if isinstance(found, Rejection):
         return found
     job_schedules.prune(apply, found.id)
+    job_renames.prune(apply, queue)
     apply.connection.execute(
         "DELETE FROM job_definitions WHERE group_id = ?1"
         " AND owner NOT IN (SELECT owner FROM job_workers WHERE group_id = ?1)",
@@ -231,6 +242,23 @@ def _is_schedule(row: Any) -> bool:
         and isinstance(schedule.payload, bytes)
         and schedule.missed in get_args(Missed)
     )
+
+
+def _validate_renames(renames: Any) -> str | None:
+    if renames is None:
+        return None
+    if not isinstance(renames, dict) or len(renames) > JOB_DEFINITIONS_MAX:
+        return "renames: expected a map of job names"
+    for name, addresses in renames.items():
+        if not isinstance(addresses, list | tuple) or len(addresses) > JOB_FORMER_NAMES_MAX:
+            return f"renames: expected at most {JOB_FORMER_NAMES_MAX} former names of a function"
+        for address in addresses:
+            if not (isinstance(address, list | tuple) and len(address) == len(Address._fields)):
+                return "renames: a former name is [queue, name]"
+            for part in (name, *address):
+                if problem := validate_name(part, "renames"):
+                    return problem
+    return None
 
 
 def _validate_program(program: Any, queues: Any) -> str | None:

@@ -106,8 +106,15 @@ def _without_data(run: Row) -> Row:
     }
 
 
+def _may_follow(queue: str, request: Redacting) -> bool:
+    """Check the grant for a run's queue. After a rename, its id finds it through another one."""
+    return bool(queue == request.args.queue or request.allows([Need("jobs.read", queue)]))
+
+
 def _timeline(run: Row, request: Redacting) -> Row | Forbidden:
     """Redact a run: all data if its origin is unreadable, and otherwise unreadable events."""
+    if not _may_follow(run["queue"], request):
+        return Forbidden("the caller", "to read the queue in which this run is now")
     if may_read_origin(request.connection, request.grants, run["queue"], run["id"]):
         run = {**run, "entries": [_entry(entry, request) for entry in run["entries"]]}
     elif run["state"] == "running" and request.allows([Need("jobs.work", run["queue"])]):
@@ -133,7 +140,8 @@ def _children(children: list[Row], request: Redacting) -> list[Row]:
     found = table.find_job(request.connection, request.args.queue, request.args.run)
     if not isinstance(found, Rejection):
         queue, job = found
-        if may_read_origin(request.connection, request.grants, queue, job.id):
+        may_read = may_read_origin(request.connection, request.grants, queue, job.id)
+        if may_read and _may_follow(queue, request):
             return children
     return [{**child, "result": None, "error": REDACTED} for child in children]
 

@@ -17,6 +17,8 @@ from cluster.core.machine.publishing import publish_problem
 from cluster.features.workflows import details, journal, table
 from cluster.features.workflows.recent_signals import RecentSignal, RecentSignals
 from cluster.features.workflows.table import EntryRow
+from pubsub.group_state import job_renames
+from pubsub.group_state.job_renames import Address
 from tremula.events import sources
 from tremula.events.event import Event, expand_meta
 from tremula.jobs import states
@@ -54,7 +56,7 @@ def signal(
     if isinstance(found, Rejection):
         return 0 if optional else found  # retention may have removed a run that has ended
     current_queue, job = found
-    if current_queue != queue:
+    if current_queue != queue and not _was_in(apply, queue, Address(current_queue, job.name)):
         return Rejection("unknown_job", f"run {run} was moved: signal it in its new queue")
     if job.state in (states.COMPLETED, states.CANCELLED):
         return 0 if optional else Rejection("run_ended", f"run {run} is {states.NAMES[job.state]}")
@@ -94,6 +96,11 @@ def _note_for_map(apply: ApplyContext, queue: str, workflow: str, name: str) -> 
     recent.append(
         RecentSignal(queue, workflow, name, source, causation_id, apply.revision, apply.wall_ms)
     )
+
+
+def _was_in(apply: ApplyContext, queue: str, workflow: Address) -> bool:
+    """Check whether its workers have declared that the workflow has moved from or to a queue."""
+    return any(each.queue == queue for each in job_renames.linked(apply.connection, *workflow))
 
 
 def _deliver(apply: ApplyContext, run_id: int, name: str, event: bytes) -> bool:

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from pubsub.group_state import job_tables
+from pubsub.group_state import job_renames, job_tables
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.arguments import is_count
 from tremula.values.rejection import Rejection
@@ -149,6 +149,8 @@ CREATE TABLE IF NOT EXISTS workflow_calls(
     is_binary INTEGER NOT NULL,
     PRIMARY KEY(run, number)
 ) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS workflow_calls_waiting ON workflow_calls(handler, id)
+    WHERE status IS NULL AND id NOT NULL;
 CREATE TRIGGER IF NOT EXISTS workflow_call_deleted AFTER DELETE ON workflow_entries
 WHEN old.kind = 'call' BEGIN
     DELETE FROM workflow_calls WHERE run = old.run AND number = old.number;
@@ -333,17 +335,32 @@ def find_job(
 ) -> tuple[str, job_tables.JobRow] | Rejection:
     """Return the current queue and the job of a run that is named by its job's id or as NAME/ID."""
     job_id: Any = run
+    found_in = queue
     if isinstance(run, str):
-        # A generated id comes first, so that no caller can take it for another run.
-        job_id = _find_generated(connection, queue, run) if by_generated_id else None
-        job_id = job_id or _find_unique(connection, queue, run)
-    location = job_tables.locate(connection, queue, job_id) if is_count(job_id) else None
+        found_in, job_id = _find_by_key(connection, queue, run, by_generated_id)
+    location = job_tables.locate(connection, found_in, job_id) if is_count(job_id) else None
     if location is None:
         return Rejection("unknown_job", f'queue "{queue}" has no run {run}')
     group_id, current_queue = location
     job = job_tables.find(connection, group_id, job_id)
     assert job is not None, "`locate` found the job"
     return current_queue, job
+
+
+def _find_by_key(
+    connection: apsw.Connection, queue: str, key: str, by_generated_id: bool
+) -> tuple[str, Any]:
+    """Return the queue and the id of the newest such run, under any name of its workflow."""
+    addresses = job_renames.linked(connection, queue, key.partition("/")[0])
+    keys = [
+        (each.queue, job_renames.translate_key(key, addresses, each.name)) for each in addresses
+    ]
+    # A generated id comes first, so that no caller can take it for another run.
+    for find in (_find_generated, _find_unique) if by_generated_id else (_find_unique,):
+        ids = {find(connection, *each): each[0] for each in keys or [(queue, key)]}
+        if newest := max(filter(None, ids), default=None):
+            return ids[newest], newest
+    return queue, None
 
 
 def _find_generated(connection: apsw.Connection, queue: str, key: str) -> Any:

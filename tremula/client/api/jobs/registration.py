@@ -32,6 +32,7 @@ RETRY_S: Final = 10.0
 _CHECK_POLL_S: Final = 0.05
 _CHECK_TIMEOUT_S: Final = 2.0
 _REFUSES_SCHEDULES: Final = ("forbidden", "vetoed", "limit_exceeded", "malformed")
+_ARGUMENTS_BEFORE_RENAMES: Final = 5
 _TOO_OLD: Final = ("unknown_operation", "unknown_request")
 
 
@@ -54,6 +55,8 @@ class Registration:
         self._declared: list[dict[str, Any]] | None = None  # None: it registers nothing
         self._functions: list[dict[str, Any]] = []  # the same, with their present limits
         self._deployment: Deployment | None = None
+        self._renames: dict[str, Any] = {}  # the former queues and names of functions
+        self._rename_problem: str | None = None
         self._is_new_code = False  # the cluster has not accepted it yet
         self._schedule_problem: str | None = None
         self._due_at = inf
@@ -71,7 +74,10 @@ class Registration:
         if not policies and self._declared is None:
             return  # A function without a decorator must not remove the definitions of others.
         declared = [_function(name, each) for name, each in policies.items() if name is not None]
-        if (declared, deployment) != (self._declared, self._deployment):
+        former = ((name, json.loads(each.former_names)) for name, each in policies.items() if name)
+        renames = {name: each for name, each in former if each}
+        if (declared, deployment, renames) != (self._declared, self._deployment, self._renames):
+            self._renames = renames
             self._declared = declared
             self._deployment = deployment
             self._is_new_code = True
@@ -123,7 +129,7 @@ class Registration:
         self._is_new_code = self._declared is not declared
         if not refused:
             self._reported = None
-            return inf if self._schedule_problem is None else RETRY_S
+            return RETRY_S if self._schedule_problem or self._rename_problem else inf
         owners = ", ".join(f'"{name}" belongs to {owner}' for name, owner in refused.items())
         self._report(
             f"{owners}. Use another name or that identity, or stop its workers and run"
@@ -156,7 +162,22 @@ class Registration:
             program, queues = self._deployment
             # An old worker that registers again must not supersede a newer one.
             arguments += [program, queues if self._is_new_code else None]
-        return dict(await self._requesting.request("job.define", arguments))
+        problem = None
+        if self._renames:
+            padded = [*arguments, None, None][:_ARGUMENTS_BEFORE_RENAMES]
+            try:
+                refused = await self._requesting.request("job.define", [*padded, self._renames])
+            except TremulaError as error:
+                if error.code not in (*_REFUSES_SCHEDULES, *_TOO_OLD):
+                    raise
+                problem = str(error)
+        if problem or not self._renames:
+            refused = await self._requesting.request("job.define", arguments)
+        if problem not in (None, self._rename_problem):
+            text = "renamed_from has no effect in the queue %s until the cluster accepts it: %s"
+            log.error(text, self._queue, problem)
+        self._rename_problem = problem
+        return dict(refused)
 
     async def _check_schedules(self) -> None:
         """Wait briefly for the leader's verdict. `cluster doctor` reports a later one."""

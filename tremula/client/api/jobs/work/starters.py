@@ -21,13 +21,31 @@ def starters_of(functions: Iterable[object]) -> list[Any]:
     return [each for each in found if each is not None]
 
 
+def group_names(queue: str, starter: Any) -> list[str]:
+    """Return the consumer groups of a workflow's former names, and then that of its own."""
+    return [*starter.former_groups, f"{queue}.{getattr(starter, MARK).name}"]
+
+
+async def _find_group(client: Requesting, names: list[str]) -> Group:
+    """Prefer a former group, whose position a rollback needs too."""
+    for name in names[:-1]:
+        try:
+            await Group(client, name).describe()
+        except TremulaError as error:
+            if error.code != "unknown_group":
+                raise
+        else:
+            return Group(client, name)
+    return Group(client, names[-1])
+
+
 async def start_runs(client: Requesting, queue: str, starter: Any) -> None:
     """Acknowledge each matching event with the effect that starts its run, until cancelled."""
     mark = getattr(starter, MARK)
-    group = Group(client, f"{queue}.{mark.name}")
     version = mark.options.get("version", 0)
     while True:
         try:
+            group = await _find_group(client, group_names(queue, starter))
             await group.create(mark.pattern, mode="competing", version=version)
             break
         except TremulaError as error:
