@@ -42,7 +42,7 @@ IO_MODULES = {
         "call_requests delays deployer requests slow_nodes suspicions timer_warnings worker_port"
         " worker_session workers"
     ),
-    "cluster/features/jobs": "findings node_plugin node_worker waiting",
+    "cluster/features/jobs": "node_plugin node_worker waiting",
     "cluster/features/locks": "waiting",
     "cluster/features/schedules": "file_sync",
     "cluster/features/space": "defrag scans",

@@ -209,6 +209,22 @@ groups:
           summary: "queue {{ $labels.queue }} has {{ $value }} ready jobs and no worker"
           description: "Start a worker. `cluster doctor` shows whether a node's handler is missing."
           runbook: "cluster docs runbooks/waiting-jobs"
+      - alert: TremulaWorkIsStuck
+        expr: max by (kind, name, reason) (tremula_stuck_work{reason!~"paused|disabled|dead"}) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "nothing will continue the work of {{ $labels.kind }} {{ $labels.name }}: {{ $labels.reason }}"
+          description: "`cluster doctor` shows the reason and the remedy."
+          runbook: "cluster docs runbooks/waiting-jobs"
+      - alert: TremulaWorkStaysPaused
+        expr: max by (kind, name, reason) (tremula_stuck_work{reason=~"paused|disabled"}) > 0
+        for: 6h
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.kind }} {{ $labels.name }} has been {{ $labels.reason }} for six hours, and work waits"
+          description: "`cluster doctor` shows the command that resumes it."
+          runbook: "cluster docs runbooks/waiting-jobs"
       - alert: TremulaQueueHasDeadJobs
         expr: max by (queue) (tremula_queue_jobs{state="dead"}) > 0
         labels: {severity: ticket}

@@ -6,9 +6,9 @@ stored here and not in the log, so that no job holds back retention.
 
 A job's id is the revision of its submission event, which is the cause of all its later events.
 
-The indexes name states by number: 1 is READY, 2 is HELD (due, but blocked by a key or a limit), and
-3 is RUNNING. The *steady clock* is the cluster's clock that follows real time and never jumps. The
-*elapsed clock* is the cluster's clock that runs only while there is a leader.
+The indexes name states by number: 0 is SCHEDULED, 1 is READY, 2 is HELD (due, but blocked by a key
+or a limit), and 3 is RUNNING. The *steady clock* is the cluster's clock that follows real time and
+never jumps. The *elapsed clock* is the cluster's clock that runs only while there is a leader.
 """
 
 import json
@@ -35,7 +35,6 @@ from tremula.jobs.states import (
 )
 from tremula.jobs.validation import POLICY, QUEUE_PREFIX
 from tremula.limits.events import (
-    JOBS_CHANGED_MAX,
     JOBS_DELETED_BYTES_MAX,
     NAME_BYTES_MAX,
     OLDER_RESULT_BYTES_MAX,
@@ -94,6 +93,7 @@ CREATE TABLE IF NOT EXISTS jobs(
 ) STRICT;
 CREATE INDEX IF NOT EXISTS jobs_by_state ON jobs(group_id, state, priority, turn, id);
 CREATE INDEX IF NOT EXISTS jobs_by_due ON jobs(due_ms, id) WHERE due_ms IS NOT NULL;
+CREATE INDEX IF NOT EXISTS jobs_scheduled ON jobs(group_id, name, due_ms) WHERE state = 0;
 CREATE INDEX IF NOT EXISTS jobs_by_unique ON jobs(group_id, unique_key, ended_ms)
     WHERE unique_key IS NOT NULL;
 -- The job that holds each order key, and the jobs running under a concurrency key.
@@ -236,19 +236,6 @@ def running_state(connection: apsw.Connection, job_id: int) -> tuple[bool, bool]
 def is_dead(connection: apsw.Connection, job_id: int) -> bool:
     """Check whether a job is a dead letter."""
     return bool(connection.execute("SELECT state FROM jobs WHERE id = ?", (job_id,)).get == DEAD)
-
-
-def waiting_names(connection: apsw.Connection, group: str) -> list[str]:
-    """Return the names of a sample of the jobs that wait in a queue."""
-    rows = connection.execute(
-        "SELECT DISTINCT name FROM (SELECT * FROM (SELECT j.name FROM jobs AS j"
-        "  JOIN consumer_groups AS g ON g.id = group_id WHERE g.name = ?1 AND state = ?2 LIMIT ?4)"
-        " UNION ALL SELECT * FROM (SELECT j.name FROM jobs AS j"
-        "  JOIN consumer_groups AS g ON g.id = group_id WHERE g.name = ?1 AND state = ?3 LIMIT ?4))"
-        " ORDER BY 1",
-        (group, SCHEDULED, READY, JOBS_CHANGED_MAX),
-    )
-    return [str(name) for (name,) in rows]
 
 
 class QueueBacklog(NamedTuple):

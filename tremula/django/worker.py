@@ -48,6 +48,7 @@ from tremula.django.project_hooks import imported_hooks
 from tremula.django.savepoints import savepoints
 from tremula.errors import TremulaError
 from tremula.jobs.definition import JobDispatcher, Policy, parse_policy
+from tremula.jobs.states import NO_TASK_NOTE
 from tremula.runtime.api.decorators import LOOP, on_shutdown
 from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.runtime.calls.context import JobContext
@@ -154,7 +155,7 @@ class Worker:
             if not (is_from_project and is_allowed(job.name, self._allowed)):
                 raise
             # Another process of the project has the task, so a deployment is probably in progress.
-            job.log.warning(f"waiting for a worker that has this task: {error}")
+            job.log.warning(f"{NO_TASK_NOTE}: {error}")
             raise Snooze(delay_ms=UNKNOWN_NAME_DELAY_MS) from None
 
     def _hand_over(self, job: JobContext, owner: TremulaBackend) -> None:

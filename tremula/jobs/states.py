@@ -29,6 +29,10 @@ REVIVED_HEADER: Final = "job-revived"
 """A node adds this to the first attempt of a debounced job that was dead."""
 STUCK_NOTE: Final = "still running in a call that cannot be interrupted"
 """A threaded worker writes this to a job's log, where `cluster doctor` finds it."""
+NO_FUNCTION_NOTE: Final = "a worker has no function for"
+NO_TASK_NOTE: Final = "waiting for a worker that has this task"
+NO_FUNCTION_NOTES: Final = (NO_FUNCTION_NOTE, NO_TASK_NOTE)
+"""Likewise, when a worker postpones a job because of its name. Released workers use these words."""
 DROPPED_RESULT_NOTE: Final = "the result is not kept: "
 """A worker writes this and the reason to a job's log, where `job.wait` finds it."""
 

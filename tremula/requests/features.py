@@ -61,6 +61,7 @@ FEATURES: Final = (
     Feature("Schedules", schedules, "cluster.features.schedules"),
     Feature("Handlers", handlers, "cluster.features.handlers"),
     Feature("Webhooks", webhooks, "cluster.features.webhooks"),
+    Feature("Stuck work", None, "cluster.features.stuck"),
     Feature("Veto rules", vetoes, "cluster.features.vetoes"),
     Feature("Access control", access),
     Feature("Disk space", space, "cluster.features.space"),

@@ -17,10 +17,10 @@ from cluster.cli.framework.paging import After, Limit, Search, note_next_page
 from cluster.cli.framework.session import Cli, Wide
 from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
 from cluster.core.system.findings import Finding
+from cluster.features.stuck.reports import lacks_worker
 from cluster.features.support.diagnosis import (
     format_load_problem,
     hazard_findings,
-    lacks_worker,
     result_findings,
 )
 from hooks.configuration.definition import HandlerDefinition, HandlerType
@@ -54,7 +54,7 @@ METRICS_COLUMNS = (
 
 _INFO_TABLES = (
     "definition", "local", "nodes", "partitions", "dead_letters", "letters", "node_metrics",
-    "defined_here", "failing_keys", "warnings", "hazards", "long_waits", "stuck_timers",
+    "defined_here", "failing_keys", "warnings", "hazards", "long_waits", "stuck_timers", "stuck",
     "enabled", "registered", "removed", "groups", "key_progress", "functions", "resync_warning",
 )  # fmt: skip
 

@@ -191,6 +191,7 @@ async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
     def print_text() -> None:
         details = {name: value for name, value in job.items() if value not in (None, [], {}, "")}
         failures, log = details.pop("failures", []), details.pop("log", None)
+        details.pop("stuck", None)
         policy = format_options(details.pop("policy", {}))
         shown = {
             name.removesuffix("_ms"): show_time(value) if name.endswith("_ms") else value
@@ -201,8 +202,15 @@ async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
         if log:
             cli.out.line("\nlog of the last attempt")
             _print_lines(cli.out, log)
+        note_if_stuck(cli.out, job)
 
     cli.out.show(job, print_text)
+
+
+def note_if_stuck(out: Output, job: Mapping[str, Any]) -> None:
+    """Say why nothing will continue a job, and what to do."""
+    if stuck := job.get("stuck"):
+        out.note(f"stuck: {stuck['detail']}\n  {stuck['remedy']}", style="yellow")
 
 
 def print_attempts(out: Output, failures: Iterable[Mapping[str, Any]]) -> None:

@@ -168,6 +168,7 @@ def _print_timeline(out: Output, run: dict[str, Any]) -> None:
         "result": job["result"] is not None and _format(job["result"]),
     }
     out.print_fields((name, value) for name, value in fields.items() if value)
+    jobs.note_if_stuck(out, job)
     out.line("")
     for entry in run["entries"]:
         state = "interrupted" if entry.get("is_interrupted") else entry["state"].replace("_", " ")

@@ -31,6 +31,7 @@ from cluster.core.server.reads import read_in_thread
 from cluster.features.handlers.call_outcomes import CallOutcomes
 from cluster.features.handlers.permissions import own_handlers
 from cluster.features.handlers.timer_states import TimerStates
+from cluster.features.stuck.reports import of_handler
 from hooks.configuration.definition import handler_of
 from hooks.control import backtest, waiting
 from hooks.control import explain as explanations
@@ -81,7 +82,10 @@ async def list_(
 async def info(node: Node, handler: str) -> object:
     """`hooks.info [handler]`."""
     counted = await _count(node, {handler})
-    return control_queries.handler_info(require_hook_service(node), handler, counted)
+    found = control_queries.handler_info(require_hook_service(node), handler, counted)
+    if isinstance(found, dict) and (stuck := [each.describe() for each in of_handler(found)]):
+        found["stuck"] = stuck
+    return found
 
 
 async def metrics(node: Node, caller: Caller, handler: str | None) -> object:

@@ -43,7 +43,7 @@ class TimerStates:
         self._node = node
         self._connection = connection
         self._definition_for = lru_cache(partial(callable_hooks.find, connection))
-        self._position_of = cache(partial(_position_of, connection))
+        self._position_of = cache(partial(position_of, connection))
         self._is_suspended = cache(partial(_is_suspended, connection))
         self._redrives: dict[str, dict[int, int]] = {}  # by handler
 
@@ -153,7 +153,7 @@ def list_timers(
     return [states.describe(handler, row) for row in sorted(rows)[:size]], len(rows) > size
 
 
-def _position_of(connection: apsw.Connection, handler: str) -> GroupPosition:
+def position_of(connection: apsw.Connection, handler: str) -> GroupPosition:
     """Return what a handler has passed for good. A deploy in progress may still move it back."""
     group = load_group(connection, group_name(handler))
     if group is None or inheritance.sources(connection, group, pending_only=True):

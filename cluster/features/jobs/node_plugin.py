@@ -2,8 +2,8 @@
 
 `PLUGIN` registers their permissions, and the leader's timer for jobs that become due. `_collect`
 reads the metrics of queues from the state, and `_publish_statistics` adds those of attempts.
-`_install` adds a check for `cluster doctor`, and `open_jobs`, with which the node's own handlers
-work on a queue like any other worker.
+`_install` adds `open_jobs`, with which the node's own handlers work on a queue like any other
+worker.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from cluster.core.node.metrics.groups import label_at
 from cluster.core.node.node import Node
 from cluster.core.node.plugin import NodePlugin
 from cluster.core.node.timers import LeaderTimer
-from cluster.features.jobs.findings import JobFindings
 from cluster.features.jobs.node_worker import LocalRequests
 from cluster.features.jobs.permissions import RULES
 from pubsub.group_state import job_tables as tables
@@ -105,7 +104,6 @@ def _install(node: Node) -> None:
 
     _publish_statistics(node)
     node.hooks.open_jobs = open_jobs
-    node.checks.append(JobFindings(lambda: node.machine, lambda: node.clocks.stamps() is not None))
 
 
 PLUGIN: Final = NodePlugin(

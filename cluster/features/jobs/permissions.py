@@ -16,7 +16,7 @@ import apsw
 from cluster.core.access.arguments import Args
 from cluster.core.access.event_permissions import needs_for_job, needs_for_submitter
 from cluster.core.access.permissions import as_list, as_text, needs_for_content_type
-from cluster.core.access.redaction import REDACTED_JSON, Row, needs_for_job_name, without
+from cluster.core.access.redaction import REDACTED, REDACTED_JSON, Row, needs_for_job_name, without
 from cluster.core.access.rules import AccessRules, Grants, Needs, Redacting, may_read_origin
 from cluster.core.machine.access.grants import Need, concealed, first_missing
 from hooks.replicated import registrations
@@ -25,6 +25,8 @@ from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.arguments import is_count
 
 _KEYS: Final = ("order_key", "limit_key", "held_by", "unique_key", "tenant")
+_ELSEWHERE: Final = "it waits for a child or a hook that is stuck, and that you may not see"
+_ASK: Final = "Ask an operator to run `cluster doctor`."
 _CONTENT: Final = ("payload", "headers", "tags", "log", "result", "error", "failures")
 
 
@@ -65,7 +67,14 @@ def _submit(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _declare_schedules(args: Args, connection: apsw.Connection) -> Needs:
-    """Require `jobs.submit` of a worker that declares a schedule, which submits jobs for it."""
+    """Require `jobs.submit` of a worker that declares a schedule, which submits jobs for it.
+
+    One that takes over the jobs of another queue must be allowed to work on that.
+    """
+    renames = args.get("renames")
+    for addresses in renames.values() if isinstance(renames, dict) else ():
+        for queue in (as_list(each)[:1] for each in as_list(addresses)):
+            yield from (Need("jobs.work", as_text(each)) for each in queue)
     if any(isinstance(each, dict) and each.get("schedules") for each in as_list(args.functions)):
         yield Need("jobs.submit", as_text(args.queue))
 
@@ -113,12 +122,22 @@ def _listed_job(job: Row, request: Redacting) -> Row:
     return without(job, "order_key", "held_by")
 
 
+def _may_see(stuck: Row, request: Redacting) -> bool:
+    """Check a report, which may be about the queue of a child, or about a called hook."""
+    needs = [Need("observe")]
+    if stuck["kind"] == "queue":
+        needs.append(Need("jobs.read", stuck["name"]))
+    return any(request.allows([each]) for each in needs)
+
+
 def _job(job: Row, request: Redacting) -> Row:
     """Hide a job's keys and content unless the caller may read the event that it came from."""
     located = tables.locate(request.connection, request.args.queue, request.args.id)
     if located is None:
         return job
     _, current_queue = located
+    if (stuck := job.get("stuck")) and not _may_see(stuck, request):
+        job = {**job, "stuck": {**stuck, "name": REDACTED, "detail": _ELSEWHERE, "remedy": _ASK}}
     access = JobAccess(request.connection, request.grants)
     if access.may_read_content(current_queue, request.args.id):
         return job

@@ -13,6 +13,7 @@ from cluster.core.server.caller import Caller
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
 from cluster.features.jobs.permissions import JobAccess
+from cluster.features.stuck import pages
 from hooks.attempts.job_submission import EVENT_TYPE
 from pubsub.group_state import group_tables, job_definitions, job_tables
 from pubsub.job_statistics import INTERVAL_MS
@@ -99,7 +100,12 @@ def history(context: ReadContext, queue: str) -> object:
 
 def job(context: ReadContext, queue: str, job_id: int) -> object:
     """`job.show` -> a map with everything about a job."""
-    return listing.show(context.machine.connection, queue, job_id)
+    machine = context.machine
+    shown = listing.show(machine.connection, queue, job_id)
+    nodes = [name for name, *_ in machine.members]
+    if isinstance(shown, dict) and (report := pages.of_job(machine.connection, nodes, job_id)):
+        shown["stuck"] = report.describe()
+    return shown
 
 
 def jobs(

@@ -18,6 +18,7 @@ from typing import Any
 
 from cluster.core.system.findings import Finding, Level, format_seconds, not_checked
 from cluster.core.system.terminal import count_of
+from cluster.features.stuck import reports
 from hooks.configuration.terms import Scope
 from tremula.errors import TremulaError
 
@@ -269,15 +270,6 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
         elif "renamed_to" in row:
             remedy = f"Once you will not go back to this name: cluster hook forget {name}"
             yield Finding("handlers", "warning", f"{name}: replaced by {row['renamed_to']}", remedy)
-        elif row["state"] == "removed":
-            remedy = f"Let a node have it again, or: cluster hook forget {name}"
-            yield Finding("handlers", "warning", f"{name}: no node has it any more", remedy)
-        elif lacks_worker(row):
-            text = f"{name}: no worker of {row['owner']} runs it, so its events wait"
-            remedy = f"Start its worker, or remove it: cluster hook forget {name}"
-            yield Finding("handlers", "warning", text, remedy)
-        elif row["state"] == "enabled" and not row["members"] and not row.get("on_demand"):
-            yield Finding("handlers", "warning", f"{name}: no node runs it", "cluster hook list")
         yield from result_findings(row)
         if row["dead_letters_held"] and (finding := _dead_letter_finding(row)) not in reported:
             reported.add(finding)
@@ -285,13 +277,11 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
 
 
 def result_findings(row: dict[str, Any]) -> Iterator[Finding]:
-    """Warn that a handler's results may be wrong, late or incomplete, although it runs."""
+    """Warn that a handler's work is stuck, or that its results may be wrong, late or incomplete."""
     name = row["handler"]
+    yield from (report.finding() for report in reports.of_handler(row))
     if "resync_warning" in row:  # it has its remedy
         yield Finding("handlers", "warning", f"{name}: {row['resync_warning']}")
-    if "stuck_timers" in row:
-        remedy = f"cluster hook timers {name} --stuck"
-        yield Finding("handlers", "warning", f"{name}: {stuck_timers_text(row)}", remedy)
     for wait in row.get("long_waits", []):
         command = f"explain {wait['revision']}" if wait["revision"] else f"info {name}"
         yield Finding(
@@ -307,16 +297,6 @@ def hazard_findings(subject: str, hazards: list[dict[str, Any]]) -> Iterator[Fin
         seen = datetime.fromtimestamp(hazard["last_seen_ms"] / 1000, UTC)
         summary = f"hazard {hazard['kind']} in {hazard['function']}, last seen {seen:%F %R} UTC"
         yield Finding("handlers", "warning", f"{subject}: {summary}: {hazard['message']}", remedy)
-
-
-def lacks_worker(row: dict[str, Any]) -> bool:
-    """Return whether a handler's events wait because none of its workers runs."""
-    is_wanted = row["state"] == "enabled" and "renamed_to" not in row
-    return is_wanted and "owner" in row and not row["members"]
-
-
-def stuck_timers_text(row: dict[str, Any]) -> str:
-    return f"{count_of(row['stuck_timers'], 'timer')} cannot run"
 
 
 def stall_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:

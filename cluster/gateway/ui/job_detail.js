@@ -14,7 +14,7 @@ import {
 import { h } from "./dom.js";
 import { RETRY, WAITING_STATES, changeJobs } from "./job_changes.js";
 import { detailCard, inline } from "./layout.js";
-import { ago, command, duration, formatTime, number, prettyJson } from "./text.js";
+import { ago, command, duration, formatTime, number, prettyJson, stuckText } from "./text.js";
 import { NO_TIMELINE, fetchTimeline, jobLink, sendSignal, timeline } from "./timeline.js";
 
 /** Fetch the job that the URL selects, and its timeline. */
@@ -52,6 +52,7 @@ export function jobDetail(view, { job, run }, onChange) {
       run.is_cancelling && badge("is being cancelled", "warning"),
       job.progress !== null && h("span", { class: "quiet" }, `${job.progress} %`),
     ),
+    job.stuck && h("p", { class: "caution" }, stuckText(job.stuck)),
     job.progress !== null &&
       h("progress", { max: 100, value: job.progress, "aria-label": "Progress" }),
     definitionList([

@@ -116,3 +116,6 @@ export function truncate(text, maxLength = 120) {
   const line = String(text ?? "").replace(/\s+/g, " ");
   return line.length > maxLength ? `${line.slice(0, maxLength - 1)}…` : line;
 }
+
+/** Why nothing will continue some work, and what to do, in the words of `cluster doctor`. */
+export const stuckText = ({ detail, remedy }) => `Stuck: ${detail}. ${remedy}`;

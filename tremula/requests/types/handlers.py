@@ -13,6 +13,7 @@ from typing_extensions import TypedDict
 
 from tremula.requests.types.base import Count, Doc, Effect, More, Time, closed
 from tremula.requests.types.groups import DeadLetterSummary, Partition
+from tremula.requests.types.jobs import StuckReport
 
 Configuration = Annotated[dict[str, Any], Doc("Configuration keys of a handler, with values.")]
 Source = Annotated[str, Doc("What wrote it: `hook:NAME`, `job:QUEUE/NAME` or `group:NAME`.")]
@@ -143,6 +144,7 @@ class HandlerDetails(_HandlerFields):
     groups: list[str]
     partitions: list[HandlerPartition]
     member_names: list[str]
+    stuck: NotRequired[list[StuckReport]]
     key_progress: NotRequired[Annotated[list[KeyProgress], Doc("Only for a hook on keys.")]]
     failing_keys: NotRequired[Annotated[list[FailingKey], Doc("Up to 100 of them.")]]
     warnings: NotRequired[list[str]]

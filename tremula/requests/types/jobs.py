@@ -158,6 +158,16 @@ class JobCount(TypedDict):
     jobs: int
 
 
+class StuckReport(TypedDict):
+    """Why nothing will continue some work, as `cluster doctor` reports it."""
+
+    kind: Annotated[str, Doc("Of what causes that: `queue` or `handler`.")]
+    name: str
+    reason: Annotated[str, Doc("As in the metric `tremula_stuck_work`.")]
+    detail: str
+    remedy: str
+
+
 class JobDetails(Job):
     """A job with its content, progress and result."""
 
@@ -170,6 +180,7 @@ class JobDetails(Job):
     log: str
     result: Result
     failures: list[FailedAttempt]
+    stuck: NotRequired[Annotated[StuckReport, Doc("Also if a call or a child of a run is stuck.")]]
 
 
 class JobOutcome(TypedDict):

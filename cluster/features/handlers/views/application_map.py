@@ -29,7 +29,7 @@ from cluster.features.handlers import requests
 from cluster.features.handlers.views.graph import Edge, Graph, Tally, Vertex, to_mermaid
 from cluster.features.handlers.views.viewer import SUBMITTED, Viewer
 from cluster.features.handlers.views.workflows import Workflows, find_workflows, signal_vertices
-from cluster.features.support.diagnosis import lacks_worker, stuck_timers_text
+from cluster.features.stuck.reports import lacks_worker, stuck_timers_text
 from cluster.features.workflows.recent_signals import RecentSignal, RecentSignals
 from hooks.configuration.definition import HandlerDefinition, handler_of
 from hooks.control.counts import stored_counts

@@ -21,7 +21,7 @@ import {
 import { can, manageGroupNeed, readNeeds } from "../identity.js";
 import { PagedList } from "../lists.js";
 import { replay, replayList } from "../replays.js";
-import { command, count, number } from "../text.js";
+import { command, count, number, stuckText } from "../text.js";
 import { screenUrl } from "../view.js";
 
 const POLL_MS = 3_000;
@@ -87,13 +87,15 @@ function listBadges(handler) {
   return warningsOf(handler).length ? inline(state, badge(label, "warning")) : state;
 }
 
-function warningsOf({ warnings = [], hazards = [], long_waits = [], resync_warning, stuck_timers }) {
+function warningsOf(handler) {
+  const { warnings = [], hazards = [], long_waits = [], resync_warning, stuck, stuck_timers } = handler;
   return [
     ...warnings,
     ...hazards.map((each) => `Hazard ${each.kind} in ${each.function}: ${each.message}`),
     ...long_waits.map((each) => each.message),
     resync_warning,
-    stuck_timers && `Timers that cannot run: ${number(stuck_timers)}`,
+    ...(stuck ?? []).map(stuckText),
+    !stuck && stuck_timers && `Timers that cannot run: ${number(stuck_timers)}`,
   ].filter(Boolean);
 }
 

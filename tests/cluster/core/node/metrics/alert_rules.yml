@@ -257,6 +257,29 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="TremulaQueueHasDeadJobs", alertstate="firing", severity="ticket", queue="q"}', value: 1}
 
+  - name: work is stuck
+    interval: 1m
+    input_series:
+      - {series: 'tremula_raft_is_leader{instance="a"}', values: "1x30"}
+      - {series: 'tremula_stuck_work{kind="queue", name="q", reason="no_function"}', values: "2x30"}
+      - {series: 'tremula_stuck_work{kind="queue", name="p", reason="paused"}', values: "2x30"}
+    promql_expr_test:
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 20m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TremulaWorkIsStuck", alertstate="firing", severity="ticket", kind="queue", name="q", reason="no_function"}', value: 1}
+
+  - name: work stays paused
+    interval: 1m
+    input_series:
+      - {series: 'tremula_raft_is_leader{instance="a"}', values: "1x400"}
+      - {series: 'tremula_stuck_work{kind="queue", name="p", reason="paused"}', values: "2x400"}
+    promql_expr_test:
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 370m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TremulaWorkStaysPaused", alertstate="firing", severity="ticket", kind="queue", name="p", reason="paused"}', value: 1}
+
   - name: schedule fails
     interval: 1m
     input_series:

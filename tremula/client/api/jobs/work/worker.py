@@ -44,7 +44,7 @@ from tremula.client.api.requesting import Requesting, in_ms
 from tremula.client.connection.call import HAS_WRITTEN
 from tremula.errors import TremulaError, unwrap_single
 from tremula.jobs.definition import JobDispatcher, Policy
-from tremula.jobs.states import RESTART_NOTE, STUCK_NOTE
+from tremula.jobs.states import NO_FUNCTION_NOTE, RESTART_NOTE, STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
@@ -149,7 +149,7 @@ class Work:
         policy = self._executor.policy_of(job)
         if policy is None:
             _warn_of_unknown_name(job.queue, job.name)
-            job.output.add(f'a worker has no function for "{job.name}"\n')
+            job.output.add(f'{NO_FUNCTION_NOTE} "{job.name}"\n')
             job.settle_nowait(Postponed(UNKNOWN_NAME_DELAY_MS))
             return False
         earlier = self._by_key.get(job.key or job.id)

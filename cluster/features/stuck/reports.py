@@ -1,0 +1,133 @@
+"""Why work is stuck, and what to do about it. Pure code, which the CLI uses too.
+
+`doctor`, the dashboard, the metric and the pages of jobs and runs all take their words from here.
+Waiting for a signal, an event or a time is healthy, and so is waiting behind other work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from shlex import quote
+from typing import Any, Final, NamedTuple
+
+from cluster.core.system.findings import Finding
+from cluster.core.system.terminal import count_of
+
+_CHECKS: Final = {"queue": "jobs", "handler": "handlers", "schedule": "schedules"}
+_SUBJECTS: Final = {"queue": "queue {}", "handler": "{}", "schedule": "{}"}
+
+
+class Report(NamedTuple):
+    """The work of one queue, handler or schedule that is stuck for one reason."""
+
+    kind: str  # "queue", "handler" or "schedule"
+    name: str
+    reason: str  # stable, because it is a label of the metric
+    amount: int  # of jobs, events, calls, timers or schedules
+    detail: str
+    remedy: str
+
+    def finding(self) -> Finding:
+        subject = _SUBJECTS[self.kind].format(self.name)
+        return Finding(_CHECKS[self.kind], "warning", f"{subject}: {self.detail}", self.remedy)
+
+    def describe(self) -> dict[str, str]:
+        """Return the fields for the page of one job, run or handler."""
+        fields = {"kind": self.kind, "name": self.name, "reason": self.reason}
+        return {**fields, "detail": self.finding().detail, "remedy": self.remedy}
+
+
+def paused_queue(queue: str, jobs: int) -> Report:
+    detail = f"it is paused, and jobs wait ({jobs})"
+    return Report("queue", queue, "paused", jobs, detail, f"cluster queue resume {quote(queue)}")
+
+
+def no_worker(queue: str, jobs: int) -> Report:
+    detail = f"jobs wait ({jobs}), and it has no worker"
+    remedy = (
+        f'Start tremula-worker with a module that has @job("{queue}"), or another worker. If a'
+        f' function has moved to another queue, give it renamed_from="{queue}/NAME".'
+    )
+    return Report("queue", queue, "no_worker", jobs, detail, remedy)
+
+
+def no_function(queue: str, name: str, jobs: int, *, is_on_nodes: bool) -> Report:
+    lack = "no node has a handler" if is_on_nodes else "no worker has a function"
+    remedy = (
+        f'Deploy it again, give its successor renamed_from="{queue}/{name}", or cancel'
+        f" {count_of(jobs, 'job')} without cleanup: cluster job cancel {quote(queue)}"
+        f" --name {quote(name)} --grace 0s"
+    )
+    return Report("queue", queue, "no_function", jobs, f"{lack} for jobs called {name}", remedy)
+
+
+def dead_jobs(queue: str, jobs: int) -> Report:
+    detail = count_of(jobs, "dead letter")
+    return Report("queue", queue, "dead", jobs, detail, f"cluster dlq list {quote(queue)}")
+
+
+def not_stopping(queue: str, job_ids: list[int]) -> Report:
+    ids = ", ".join(map(str, job_ids))
+    detail = f"jobs are stuck after their timeout, and keep their keys: {ids}"
+    remedy = "Restart their worker. Unlike client.work, `tremula-worker` can end such jobs."
+    return Report("queue", queue, "not_stopping", len(job_ids), detail, remedy)
+
+
+def missed_calls(handler: str, runs: list[tuple[str, int]]) -> Report:
+    """`runs` has the queue and the job of each caller."""
+    queue, job_id = runs[0]
+    detail = (
+        f"it has passed over {count_of(len(runs), 'call')}, whose runs wait for their timeout."
+        f" The first is job {job_id} of queue {queue}"
+    )
+    remedy = f"Cancel each, so that it can compensate: cluster job cancel {quote(queue)} {job_id}"
+    return Report("handler", handler, "missed_calls", len(runs), detail, remedy)
+
+
+def paused_schedule(name: str, failures: int) -> Report:
+    detail = f"it is paused after {count_of(failures, 'failure')}"
+    remedy = f"`cluster schedule show` has the error. Then: cluster schedule resume {quote(name)}"
+    return Report("schedule", name, "paused", 1, detail, remedy)
+
+
+def of_handler(row: Mapping[str, Any]) -> Iterator[Report]:
+    """Yield the reports for a row of `hooks.list`, which may come from an older node."""
+    name = row["handler"]
+    if cause := _handler_cause(row):
+        reason, detail, remedy = cause
+        yield Report("handler", name, reason, row.get("lag", 0), detail, remedy)
+    if timers := row.get("stuck_timers"):
+        remedy = f"cluster hook timers {name} --stuck"
+        yield Report("handler", name, "timers", timers, stuck_timers_text(row), remedy)
+
+
+def _handler_cause(row: Mapping[str, Any]) -> tuple[str, str, str] | None:
+    """Return why a handler gets no events, with the detail and the remedy."""
+    name = row["handler"]
+    if row["problem"] or "renamed_to" in row:  # the first has its own report
+        return None
+    if row["state"] == "removed":
+        remedy = f"Let a node have it again, or: cluster hook forget {name}"
+        return "no_function", "no node has it any more", remedy
+    if lacks_worker(row):
+        detail = f"no worker of {row['owner']} runs it, so its events wait"
+        remedy = f"Start its worker, or remove it and end its calls: cluster hook forget {name}"
+        return "no_worker", detail, remedy
+    if row["state"] == "enabled" and not row["members"] and not row.get("on_demand"):
+        return "no_worker", "no node runs it", "cluster hook list"
+    if row["state"].startswith("disabled") and row["lag"]:
+        return "disabled", "it is disabled, so its events wait", f"cluster hook enable {name}"
+    if row["state"] == "paused" and row["lag"]:
+        remedy = f"cluster group resume hook.{name}, or after a restore: cluster backup resume"
+        return "paused", "it is paused, so its events wait", remedy
+    return None
+
+
+def lacks_worker(row: Mapping[str, Any]) -> bool:
+    """Return whether a handler's events wait because none of its workers runs."""
+    is_wanted = row["state"] == "enabled" and "renamed_to" not in row
+    return is_wanted and "owner" in row and not row["members"]
+
+
+def stuck_timers_text(row: Mapping[str, Any]) -> str:
+    return f"{count_of(row['stuck_timers'], 'timer')} cannot run"
