@@ -47,7 +47,6 @@ class Worker(HookWorker):
         return self.has_ended
 
     async def _handle(self, request: AttemptRequest, delivery: Delivery) -> Outcome:
-        on_change, on_reset = self._handlers[request.handler]
         site: Any = SimpleNamespace(of_async=lambda origin: self._client)
         assert request.timeout_ms is not None
         deadline = Deadline(request.timeout_ms, trio.current_time)
@@ -63,5 +62,5 @@ class Worker(HookWorker):
             is_batch=request.is_batch,
             earlier=Earlier(request.follows, request.values),
         )
-        function = (on_reset if delivery.is_reset else on_change).function
+        function = self._handlers[request.handler][-1 if delivery.is_reset else 0].function
         return await deadline.under_trio(call_async(function, context), context, "")
