@@ -47,7 +47,6 @@ IO_MODULES = {
     "cluster/features/schedules": "file_sync",
     "cluster/features/space": "defrag scans",
     "cluster/features/support": "report",
-    "cluster/features/tracing": "sdk sockets",
     "cluster/features/vetoes": "gate node_rules ordering rule_calls unchecked_schedules",
     "cluster/features/webhooks": "admin node_plugin",
     "cluster/features/workflows": "watching",
@@ -76,6 +75,7 @@ IO_MODULES = {
     "tremula/runtime": "project",
     "tremula/jobs": "definition",  # logs a warning
     "tremula/outbox": "metrics relay response_timeout table term urls",
+    "tremula/tracing": "sdk sockets",
     "tremula/values": "hazards",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
     "tremula/testing": "fake_attempt fake_cluster fake_driver fake_hooks fake_log fake_server"
@@ -342,7 +342,7 @@ def test_outgoing_requests_use_one_send_path() -> None:
     expected = ["hooks/outgoing/http_client.py", "tremula/net/connecting.py"]
     # The fixtures connect only to loopback ports that they have bound themselves.
     expected += ["tremula/testing/fake_server.py", "tremula/testing/local_cluster.py"]
-    assert sending == ["cluster/features/tracing/sockets.py", *expected]
+    assert sending == [*expected, "tremula/tracing/sockets.py"]
 
 
 def test_data_is_never_executed() -> None:

@@ -34,7 +34,7 @@ from cluster.core.node.standard_input import stop_at_eof
 from cluster.core.storage.disk_space import Disk
 from cluster.core.system.blocking import Blocking, in_thread
 from cluster.core.system.logs import NodeLog
-from cluster.features.tracing.export import exporting
+from cluster.features.tracing.export import export_findings, exporting
 from hooks.handlers.orphans import StrayReaper
 from hooks.ports import Spawn
 from tremula import clocks
@@ -131,7 +131,7 @@ async def _run(config: NodeConfig, streams: NonBlockingStreams, until_eof: bool)
         on_hangup.append(node.reload)
         described = {"tremula.node": node.name, "tremula.process": "node"}
         with exporting(os.environ, described, log.warning) as export:
-            node.checks.append(export.findings)
+            node.checks.append(lambda: export_findings(export))
             try:
                 await node.run(stop)
             except RepairDue:

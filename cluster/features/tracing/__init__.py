@@ -1,1 +1,1 @@
-"""Export spans to an OpenTelemetry collector."""
+"""Report whether a node exports its spans."""

@@ -1,7 +1,7 @@
 """Continue the trace of a `traceparent` with OpenTelemetry spans (docs/guides/tracing.md).
 
 This module uses the OpenTelemetry API only if the process has already imported it: a node does so
-in `cluster.features.tracing`, and a client program when it sets up its own SDK. Otherwise a
+in `tremula.tracing`, and a client program when it sets up its own SDK. Otherwise a
 traceparent is passed on unchanged. No trace is started here, so work without a traceparent has no
 spans.
 

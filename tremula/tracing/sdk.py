@@ -17,7 +17,7 @@ from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 
-from cluster.features.tracing import sockets
+from tremula.tracing import sockets
 from tremula.version import VERSION
 
 FLUSH_S_MAX: Final = 1.0

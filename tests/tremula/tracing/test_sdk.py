@@ -7,8 +7,8 @@ import pytest
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.trace.export import SpanExportResult
 
-from cluster.features.tracing import sdk
 from tests.harness.servers.receiver import responding, running_receiver
+from tremula.tracing import sdk
 
 
 @pytest.mark.parametrize(("age_s_max", "expected"), [(3600, 1), (0, 2)])

@@ -1,0 +1,1 @@
+"""Export spans to an OpenTelemetry collector, from nodes, gateways and workers."""
