@@ -19,6 +19,7 @@ from cluster.core.server.counters import LIMIT
 from cluster.core.storage.disk_space import DiskSpace
 from pubsub import log, retention_rules
 from pubsub.publishing import replies
+from tremula.errors import WRITE_QUEUE
 from tremula.version import VERSION
 
 _PORT_EVENTS = ("timeouts", "violations", "stalls", "faults")
@@ -54,10 +55,7 @@ def publish_raft(metrics: NodeMetrics, replica: Replica, transport: Transport) -
         lambda: {("sent",): engine.snapshots.sent, ("installed",): engine.snapshots.installed},
     )
     sample("tremula_digest_mismatches_total", lambda: {(): divergence.mismatches})
-    sample(
-        "tremula_digest_peer_mismatches_total",
-        lambda: {(peer,): count for peer, count in divergence.mismatches_with.items()},
-    )
+    sample("tremula_digest_peer_mismatches_total", lambda: _peer_mismatches(replica))
 
 
 def publish_repairs(metrics: NodeMetrics, repair: Repair) -> None:
@@ -102,7 +100,8 @@ def publish_client_port(metrics: NodeMetrics, server: Server) -> None:
         "tremula_client_port_total",
         lambda: {(event,): counts.get(event, 0) for event in _PORT_EVENTS},
     )
-    sample("tremula_limit_hits_total", lambda: _counted(counts, LIMIT))
+    # An alert takes the rate of the write queue's hits, and a rate ignores a series' first sample.
+    sample("tremula_limit_hits_total", lambda: {(WRITE_QUEUE,): 0, **_counted(counts, LIMIT)})
     metrics.add_refusal_source(
         "client",
         lambda: {reason: int(n) for (reason,), n in _counted(counts, "stranger_").items()},
@@ -141,9 +140,18 @@ def _counted(counts: Mapping[str, int], prefix: str) -> Values:
     }
 
 
+def _peers(replica: Replica) -> list[str]:
+    return [name for name, *_ in replica.machine.members if name != replica.name]
+
+
 def _peers_connected(replica: Replica, transport: Transport) -> Values:
-    names = [name for name, *_ in replica.machine.members if name != replica.name]
-    return {(name,): transport.is_up(name) for name in names}
+    return {(name,): transport.is_up(name) for name in _peers(replica)}
+
+
+def _peer_mismatches(replica: Replica) -> Values:
+    """Each peer has a series from the start, so that its first mismatch is an increase."""
+    counts = replica.divergence.mismatches_with
+    return {(name,): counts[name] for name in (*_peers(replica), *counts)}
 
 
 def _operations(replica: Replica) -> Values:
