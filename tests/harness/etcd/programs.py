@@ -1,4 +1,4 @@
-"""Install and find the programs written for etcd that the tests run.
+"""Install and find the programs that the tests run: those written for etcd, and Prometheus.
 
     ./dev programs [NAME...]
 
@@ -39,6 +39,7 @@ PACKAGES: Final[dict[str, Package | NpmPackage]] = {
     "vault": Package(conda=("vault=2.0",)),
     "traefik": Package(conda=("traefik=3.7",)),
     "coredns": Package(conda=("coredns=1.8",)),
+    "prometheus": Package(conda=("prometheus=2.34",)),
     "dnspython": Package(pypi=("dnspython==2.*",)),
     "postgresql": Package(conda=("postgresql=18",)),
     "patroni": Package(pypi=("patroni[etcd3]==4.*", "psycopg[binary]==3.*")),
