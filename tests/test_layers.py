@@ -86,7 +86,7 @@ IO_MODULES = {
     "tremula/private_names": "of_asyncio of_trio",
     "tremula/runtime/calls": "context deadlines hazard_reporter logs tracebacks",
     "tremula/runtime/tasks": "asyncio_thread callables callback_result cancel_signal causes"
-    " clock interruption signal_handlers",
+    " clock interruption signal_handlers span_relay",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (
@@ -133,6 +133,8 @@ READS_ENVIRONMENT = (
     "tremula/runtime/loading/saved_code.py",  # a descriptor from the parent process
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",
+    "tremula/worker/__main__.py",
+    "tremula/django/management/commands/tremula_worker.py",
     "tremula/runtime/processes/keeper_main.py",
     "tremula/runtime/supervisor/template",  # passes it on to the worker's processes
     "tremula/runtime/runner/template_main.py",

@@ -58,7 +58,7 @@ def main() -> None:
     try:
         take_role(program)
         connection()
-        supervise(program, settings)
+        supervise(program, settings, os.environ)
     except (WorkerError, TremulaError) as error:
         sys.exit(f"error: {error}")
 

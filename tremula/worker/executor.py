@@ -48,6 +48,7 @@ class _JobCall(SupervisedCall):
             token=job.fencing_token,
             cluster=(job.cluster_id, ancestors_of(job.cluster_id)),
             timeout_ms=None,
+            traceparent=job.traceparent,
             queue=job.queue,
             runs_once=attempt.runs_once,
         )

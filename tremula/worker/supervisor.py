@@ -14,7 +14,8 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from hashlib import blake2b
 from math import inf
@@ -38,6 +39,8 @@ from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import WorkerSettings
 from tremula.runtime.supervisor.template import Template, linked_working_directory, start_template
 from tremula.runtime.tasks.callables import errors_in
+from tremula.runtime.tasks.tracing import has_sdk
+from tremula.tracing.export import exporting
 from tremula.worker.executor import ProcessExecutor, WorkerPool
 from tremula.worker.health import serve_health
 from tremula.worker.hook_versions import HookVersions
@@ -51,10 +54,12 @@ EXIT_S_MIN: Final = 1.0  # for the shut-down callbacks, even if `drain_s` has el
 ECHO_S: Final = 0.25  # a wrapper script may pass on a signal that this process has received too
 
 
-def supervise(program: WorkerProgram, settings: WorkerSettings) -> None:
+def supervise(
+    program: WorkerProgram, settings: WorkerSettings, environment: Mapping[str, str]
+) -> None:
     """Work until SIGTERM or Ctrl-C, and drain. Raises WorkerError or TremulaError.
 
-    The program's command must call `take_role` before this.
+    The program's command must call `take_role` before this. `environment` configures tracing.
     """
 
     async def main() -> None:
@@ -67,10 +72,16 @@ def supervise(program: WorkerProgram, settings: WorkerSettings) -> None:
     if settings.kill_memory and not resident_bytes(os.getpid()):
         log.error("--kill-memory has no effect: it needs /proc or ps. Use --max-memory instead")
     try:
-        with log_in_thread():
+        with log_in_thread(), _exporting_spans(environment):
             trio.run(main)
     except ExceptionGroup as group:  # several queues may fail for one reason
         raise next(errors_in(group)) from None
+
+
+def _exporting_spans(environment: Mapping[str, str]) -> AbstractContextManager[object]:
+    if has_sdk():  # from Django's settings, for example, which the other processes import too
+        return nullcontext()
+    return exporting(environment, {"tremula.process": "worker"}, partial(log.warning, "%s"))
 
 
 async def _warn_of_slow_load(scope: trio.CancelScope) -> None:

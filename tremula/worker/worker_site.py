@@ -29,6 +29,7 @@ from tremula.runtime.runner.loops import TRIO
 from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.template_main import given_role
+from tremula.runtime.tasks.span_relay import Relay
 from tremula.runtime.tasks.tracing import Span
 from tremula.worker.program import CodeDetails, WorkerProgram
 
@@ -89,8 +90,10 @@ class _WorkerSite(Site):
     def log(self, request: AttemptRequest, event: Event, channel: JobChannel) -> Log:
         return WorkerLog(event.revision, channel)
 
-    def start_span(self, request: AttemptRequest, event: Event) -> Span | None:
-        return start_attempt_span(request.queue, event, request.attempt) if request.queue else None
+    def start_span(self, request: AttemptRequest, event: Event, relay: Relay | None) -> Span | None:
+        if request.queue is None:
+            return None  # the node exports the spans of hooks
+        return start_attempt_span(request.queue, event, request.attempt, relay)
 
     async def start_runs(self, handlers: Sequence[Handler], channel: int) -> None:
         async with trio.open_nursery() as nursery:

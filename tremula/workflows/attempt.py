@@ -30,6 +30,7 @@ from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
 from tremula.requests import REQUESTS
 from tremula.runtime.api.exceptions import Refused, Snooze
 from tremula.runtime.calls.logs import CURRENT
+from tremula.runtime.tasks.span_relay import Relay
 from tremula.workflows.left_steps import LeftSteps
 from tremula.workflows.runtimes.base import Runtime
 from tremula.workflows.types import Suspended
@@ -124,6 +125,11 @@ class RunAttempt:
     def was_interrupted(self) -> bool:
         """Whether one of its own steps got `Stopped`."""
         return getattr(self._channel, "was_interrupted", False)
+
+    @property
+    def relay(self) -> Relay | None:
+        """What sends a span to the supervisor, if there is one that exports this trace."""
+        return getattr(self._channel, "relay", None)
 
     def report_once(self) -> None:
         """Ask a supervisor, if there is one, not to kill this attempt for a neighbour's timeout."""

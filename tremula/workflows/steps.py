@@ -25,7 +25,7 @@ from tremula.runtime.calls import results
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import NotRun, is_async
-from tremula.runtime.tasks.tracing import Span
+from tremula.runtime.tasks.span_relay import start_span
 from tremula.values import read_sets, zoned_json
 from tremula.values.encoding import shorten
 from tremula.workflows import declared_errors, fingerprints
@@ -130,7 +130,9 @@ class StepCall(JournaledCall):
             return
         attributes = {"tremula.job.id": self.attempt.job_id, "tremula.attempt": number}
         label = f"step {self.name.partition('#')[0]}"
-        span = Span(label, "CONSUMER", [self.attempt.traceparent], attributes)
+        span = start_span(
+            label, "CONSUMER", self.attempt.traceparent, attributes, self.attempt.relay
+        )
         try:
             with span.as_current():
                 await self._run_attempt(number, span.traceparent)

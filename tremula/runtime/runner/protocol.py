@@ -31,6 +31,7 @@ From a runner:
     [REPORT, id, text, percent or nil]
     [LOG, id or 0, level, message, fields]
     [HAZARD, id, hazard]
+    [SPAN, span]            it has ended, and the supervisor exports it
     [NEXT, id, [outcome, ...]]      attempts of a series have succeeded, and the next one is current
     [CUT, id]               no more attempts of the series will start
     [STUCK, id]             all that is left of it is a thread that it cannot stop; if that ends
@@ -59,7 +60,7 @@ QUICK_S: Final = 0.001
 READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
-SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK, ONCE, HAZARD, RECALL = range(9, 20)
+SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK, ONCE, HAZARD, RECALL, SPAN = range(9, 21)
 
 
 RouteKey = tuple[str | None, str | None]
@@ -90,6 +91,7 @@ class AttemptRequest(NamedTuple):
     runs_once: bool = False  # a job with one attempt: send ONCE when it begins
     is_leased: bool = True  # after a stop, another node may run it
     move: Sequence[Any] | None = None  # the endpoints that its worker has last left and reached
+    relays_spans: bool = False  # a job whose trace its supervisor exports: send SPAN
 
 
 class LoopActivity(ctypes.Structure):

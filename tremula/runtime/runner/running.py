@@ -87,7 +87,8 @@ class Running:
         cluster_id, ancestors = request.cluster
         if request.move:
             site.follow(request.move)
-        self.span = site.start_span(request, newest.event)
+        self.relay = partial(channel.send, protocol.SPAN) if request.relays_spans else None
+        self.span = site.start_span(request, newest.event, self.relay)
         traceparent = request.traceparent if self.span is None else self.span.traceparent
         self.context = context_class(newest, None if request.settings else request.queue)(
             deliveries=deliveries,

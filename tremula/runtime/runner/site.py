@@ -18,6 +18,7 @@ from tremula.runtime.loading.program import Handler
 from tremula.runtime.runner.protocol import FRAME_BYTES_MAX, AttemptRequest
 
 if TYPE_CHECKING:
+    from tremula.runtime.tasks.span_relay import Relay
     from tremula.runtime.tasks.tracing import Span
 
 
@@ -55,7 +56,7 @@ class Site(ABC):
         """Return an attempt's logger, or None to send its lines to the supervisor."""
         return None
 
-    def start_span(self, request: AttemptRequest, event: Event) -> Span | None:
+    def start_span(self, request: AttemptRequest, event: Event, relay: Relay | None) -> Span | None:
         return None
 
     def needs_trio_in_main_thread(self) -> bool:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.runner.protocol import AttemptRequest
+from tremula.runtime.tasks import span_relay
 from tremula.runtime.tasks.cancel_signal import CancelSignal
 from tremula.values.hazards import Hazard, log_once
 
@@ -50,6 +51,8 @@ class SupervisedCall:
 
     def __init__(self, request: AttemptRequest, on_end: Callable[[Outcome | None], None]) -> None:
         """`on_end` is called once, when the code no longer runs. None means that it was stopped."""
+        if request.queue is not None and span_relay.is_wanted(request.traceparent):
+            request = request._replace(relays_spans=True)
         self.request = request
         self.on_end = on_end
 

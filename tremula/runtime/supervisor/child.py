@@ -52,6 +52,7 @@ from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
 from tremula.runtime.supervisor.keeper import KeeperLink
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
+from tremula.runtime.tasks import span_relay
 from tremula.values.hazards import Hazard
 from tremula.values.units import format_size
 
@@ -571,6 +572,8 @@ class Child:
             self.calls[fields[0]].must_finish = True
         elif kind == protocol.SET_POLICY:
             self.calls[fields[0]].set_policy(Policy(*fields[1]))
+        elif kind == protocol.SPAN:
+            span_relay.export(span_relay.EndedSpan(*fields[0]))
         elif kind == protocol.HAZARD:
             if call := self.calls.get(fields[0]):  # a thread may outlast its attempt
                 call.on_hazard(Hazard(*fields[1]))

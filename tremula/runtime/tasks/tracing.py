@@ -2,8 +2,8 @@
 
 This module uses the OpenTelemetry API only if the process has already imported it: a node does so
 in `tremula.tracing`, and a client program when it sets up its own SDK. Otherwise a
-traceparent is passed on unchanged. No trace is started here, so work without a traceparent has no
-spans.
+traceparent is passed on unchanged, unless a supervisor takes the spans (`span_relay`). No trace is
+started here, so work without a traceparent has no spans.
 
 Spans have names and numbers as attributes, but never keys, values, URLs or error messages.
 """
@@ -39,6 +39,15 @@ def current() -> str | None:
     return CURRENT.get()
 
 
+def has_sdk() -> bool:
+    """Return whether this process has set a tracer provider. Libraries import only the API."""
+    api: Any = sys.modules.get(_API)
+    if not hasattr(api, "get_tracer_provider"):  # or another thread is still importing it
+        return False
+    unset = api.ProxyTracerProvider, api.NoOpTracerProvider
+    return not isinstance(api.get_tracer_provider(), unset)
+
+
 def may_record(traceparent: str) -> bool:
     """Return whether this process may record a span below a normalized traceparent. Hot path."""
     if (api := sys.modules.get(_API)) is None:
@@ -69,13 +78,13 @@ class Span:
         self._span: Any = None
         if (api := sys.modules.get(_API)) is None:
             return
-        remote = api.NonRecordingSpan(_parse(parent))
+        remote = api.NonRecordingSpan(span_context_of(parent))
         self._span = _tracer().start_span(
             name,
             api.set_span_in_context(remote),
             api.SpanKind[kind],
             attributes,
-            [api.Link(_parse(each)) for each in others],
+            [api.Link(span_context_of(each)) for each in others],
         )
         if is_sampled(parent) or self._span.is_recording():
             self.traceparent = _format(self._span.get_span_context())
@@ -118,7 +127,8 @@ def _tracer() -> Any:
     return sys.modules[_API].get_tracer("tremula")
 
 
-def _parse(traceparent: str) -> Any:
+def span_context_of(traceparent: str) -> Any:
+    """Convert a normalized traceparent. The API must have been imported."""
     api = sys.modules[_API]
     _, trace_id, span_id, flags = (int(field, 16) for field in traceparent.split("-"))
     return api.SpanContext(trace_id, span_id, is_remote=True, trace_flags=api.TraceFlags(flags))

@@ -46,6 +46,7 @@ from tremula.runtime.calls.outcomes import (
 from tremula.runtime.calls.results import without_result
 from tremula.runtime.calls.tracebacks import error_text as error_text
 from tremula.runtime.tasks.cancel_signal import CancelSignal
+from tremula.runtime.tasks.span_relay import Relay, start_span
 from tremula.runtime.tasks.tracing import Span
 from tremula.values import zoned_json
 from tremula.values.traceparent import normalized
@@ -400,7 +401,9 @@ class _Output:
         self._job.output.add(text, percent)
 
 
-def start_attempt_span(queue: str, job: Event, attempt: int) -> Span | None:
+def start_attempt_span(
+    queue: str, job: Event, attempt: int, relay: Relay | None = None
+) -> Span | None:
     """Start the span of an attempt, if its job has a traceparent."""
     traceparent = normalized(job.traceparent)
     if traceparent is None:
@@ -411,7 +414,7 @@ def start_attempt_span(queue: str, job: Event, attempt: int) -> Span | None:
         "tremula.job.id": job.revision,
         "tremula.attempt": attempt,
     }
-    return Span(f"job {job.topic}", "CONSUMER", [traceparent], attributes)
+    return start_span(f"job {job.topic}", "CONSUMER", traceparent, attributes, relay)
 
 
 def _encode_completion(

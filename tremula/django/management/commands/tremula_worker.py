@@ -120,7 +120,7 @@ class Command(ServiceCommand):
         if selects_tasks or not options["hook"]:
             self._begin(workers, options)
         try:
-            supervise(program, settings)
+            supervise(program, settings, os.environ)
         except WorkerError as error:
             if _needing_processes(options) or not _seems_to_need_threads():
                 raise CommandError(str(error)) from None
