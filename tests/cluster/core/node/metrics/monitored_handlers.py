@@ -1,4 +1,4 @@
-"""A hook, jobs and a schedule, so that their metrics have series."""
+"""Hooks, a job and a schedule, so that their metrics have series."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ def on_order(context: HookContext) -> None:
     pass
 
 
+@hook("orders.*", start="earliest")
+def audit(context: HookContext) -> None:
+    """The test disables this one."""
+
+
 @job("mail", schedule="1h")
 def send(context: JobContext) -> None:
     pass
-
-
-@job("mail", max_attempts=1)
-def bounce(context: JobContext) -> None:
-    raise ValueError("no such address")

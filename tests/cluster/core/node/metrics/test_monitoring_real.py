@@ -38,12 +38,27 @@ FAULTY_QUERIES = {
 """One query for each kind of fault, with the start of its report. Each shows the label `queue`."""
 
 
+async def prepare(client: Client, url: str) -> None:
+    """Create a webhook, and the kinds of waiting work that alerts look for."""
+
+    async def is_registered() -> bool:
+        return any(row["handler"] == "audit" for row in await client.hooks.list())
+
+    await client.webhooks.create(url, "orders.*", name="shop")
+    await until(is_registered)
+    await client.hooks.disable("audit")
+    for queue in ("without_worker", "paused", "dead"):
+        await client.submit(queue, "send")
+    await client.queue("paused").pause()
+    async with client.jobs("dead") as jobs:
+        await (await jobs.take()).give_up("no such address")
+
+
 async def cause_activity(client: Client) -> None:
     """Use each feature once. A query that needs another kind of series needs a line here."""
     await client.put("orders/1", b"")
     await client.publish("orders.created", b"")
     await client.submit("mail", "send")
-    await client.submit("mail", "bounce")
 
 
 async def until_all_have_data(client: Client, prometheus: Prometheus) -> None:
@@ -87,7 +102,7 @@ async def test_each_panel_and_rule_can_have_data(tmp_path: Path) -> None:
             cluster,
             cluster.client() as client,
         ):
-            await client.webhooks.create(receiver.url, "orders.*", name="shop")
+            await prepare(client, receiver.url)
             await prometheus.until_scraped()
             await until_all_have_data(client, prometheus)
             for expression, report in FAULTY_QUERIES.items():
