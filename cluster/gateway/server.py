@@ -9,7 +9,6 @@ import trio
 
 from cluster.core.config.gateway import Settings
 from cluster.gateway.app import make_app
-from cluster.gateway.backend.callers import Callers
 from cluster.gateway.backend.nodes import Nodes
 from cluster.gateway.backend.service import Service
 from cluster.gateway.listener.certificate import ReloadingCertificate
@@ -27,12 +26,11 @@ async def serve(
     node_files: Reloader[Any] | None = None,
 ) -> None:
     """See `run_server`. `node_files` is given if the certificate in `settings` is a node's."""
-    limits = settings.limits
     certificate = (
         ReloadingCertificate((settings.certificate, settings.key), node_files)
         if settings.certificate and settings.key
         else None
     )
-    service = Service(settings, Callers(nodes.client, limits.callers_max, limits.tickets_max))
+    service = Service(settings, nodes)
     classes = protocols(ConnectionSlots(service))
     await run_server(service, make_app(service, nodes), classes, certificate, started, stop, alive)

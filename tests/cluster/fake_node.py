@@ -115,6 +115,10 @@ class FakeNode:
         """See `ServedNode`."""
         return not self.is_joining
 
+    def readiness_problem(self) -> str | None:
+        """See `ServedNode`."""
+        return None
+
     def commit_fsync_s(self) -> float:
         """See `ServedNode`."""
         return 0.0

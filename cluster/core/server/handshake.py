@@ -52,6 +52,9 @@ class Handshake:
             self.counters.add("stranger_greeting")
             raise violation.error from None
         details = protocol.client_details(greeting)
+        # Before the authentication, because a gateway's probe has no credentials.
+        if details.get("needs_ready") and self.node.readiness_problem():
+            raise NoLeader
         credentials = Credentials.of(session.peer.subject, details)
         caller.is_older_submitter = _is_python_before(details.get("client"), 6)
         caller.reads_traceparents = not _is_python_before(details.get("client"), 7)

@@ -77,6 +77,9 @@ class ServedNode(Protocol):
     def has_caught_up(self) -> bool:
         """Check whether a read barrier has passed since the node started or was cut off."""
 
+    def readiness_problem(self) -> str | None:
+        """Return why this node cannot serve now, or None if it can."""
+
     def commit_fsync_s(self) -> float:
         """Return the usual fsync of the slowest disk that a write has to wait for."""
 

@@ -17,6 +17,7 @@ import trio
 
 from cluster.core.net.network import TcpNetwork
 from cluster.gateway.backend.callers import GatewayCaller
+from cluster.gateway.backend.probe import probe_nodes
 from cluster.gateway.backend.trio_guest import SameThreadClient, receive_on_loop
 from tremula.client import ClientOptions, Endpoint, open_trio_client
 from tremula.client.asyncio import AsyncioClient
@@ -103,6 +104,20 @@ class Nodes:
         lifetime = Lifetime(portal)
         _ = lifetime.portal  # start it now
         return SameThreadClient(lifetime, lambda client: client)
+
+    async def problem(self, needs_ready: bool) -> str | None:
+        """Return why no node responds, or with `needs_ready` why none can serve. None if one does.
+
+        It uses a thread of the default executor, so that it never waits behind `query_nodes`.
+        """
+        return await asyncio.to_thread(trio.run, self._probe, self.names, needs_ready)
+
+    async def _probe(self, names: Names, needs_ready: bool) -> str | None:
+        async with trio.open_nursery() as nursery:
+            dialer = _NamedDialer(TcpNetwork(nursery), names)
+            problem = await probe_nodes(dialer, [*names], self._tls, needs_ready=needs_ready)
+            nursery.cancel_scope.cancel()
+        return problem
 
     async def query_nodes(
         self, caller: GatewayCaller, members: Names, requests: Sequence[NodeRequest]

@@ -21,29 +21,29 @@ from cluster.core.config.gateway import Settings
 from cluster.core.metrics.counters import RateLimitedCounters
 from cluster.core.node.refusals import Limit, Refusals
 from cluster.gateway.backend.callers import (
-    ANONYMOUS,
     TOKEN_CHARACTERS_MAX,
     CallerLease,
     Callers,
     Certificate,
     token_of,
 )
+from cluster.gateway.backend.nodes import Nodes
 from cluster.gateway.backend.rate_limiter import RateLimiter
-from tremula.errors import Overloaded, TremulaError, Unauthorized
+from tremula.errors import Overloaded, Unauthorized
 
 log: Final = logging.getLogger("tremula.http")
-PROBE_S: Final = 0.8
-"""Kubernetes gives a probe a second."""
 
 
 class Service:
     """One gateway."""
 
-    def __init__(self, settings: Settings, callers: Callers, title: str = "gateway") -> None:
+    def __init__(self, settings: Settings, nodes: Nodes, title: str = "gateway") -> None:
         self.settings = settings
+        self._nodes = nodes
         self._requires_token = settings.requires_token  # cached, because it parses addresses
-        self.callers = callers
-        self.rate_limiter = RateLimiter(settings.limits)
+        limits = settings.limits
+        self.callers = callers = Callers(nodes.client, limits.callers_max, limits.tickets_max)
+        self.rate_limiter = RateLimiter(limits)
         self.refusals = Refusals(title, self._warn_of_refusals, monotonic)
         self.send_heartbeat: Callable[[], None] = lambda: None
         callers.on_full = self.rate_limiter.on_full = self.report_full
@@ -55,8 +55,8 @@ class Service:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._long_tokens = RateLimitedCounters[None]()
         self._body_bytes = 0  # of the bodies in memory
-        # The start time and the task of the last ping (see `problem`).
-        self._probe: tuple[float, asyncio.Task[str | None]] | None = None
+        # The start time and the task of the last probe, by `needs_ready` (see `problem`).
+        self._probes: dict[bool, tuple[float, asyncio.Task[str | None]]] = {}
 
     def started(self) -> None:
         """Record the running event loop."""
@@ -117,25 +117,13 @@ class Service:
             raise Overloaded("the gateway's memory for request bodies", limit)
         self._body_bytes += size
 
-    async def problem(self) -> str | None:
-        """Return why requests would fail now, or None.
-
-        The nodes are queried at most once a second.
-        """
-        now = monotonic()
-        if self._probe is None or now - self._probe[0] > 1:
-            self._probe = now, asyncio.create_task(self._ping_node())
-        return await asyncio.shield(self._probe[1])
-
-    async def _ping_node(self) -> str | None:
-        try:
-            async with asyncio.timeout(PROBE_S), self.callers.caller(ANONYMOUS) as caller:
-                await caller.client.request("ping")
-        except Unauthorized:
-            return None  # a node responded
-        except (TremulaError, TimeoutError):
-            return "no node answers"
-        return None
+    async def problem(self, *, needs_ready: bool) -> str | None:
+        """Return `Nodes.problem`. The nodes are probed at most once a second."""
+        now, last = monotonic(), self._probes.get(needs_ready)
+        if last is None or now - last[0] > 1:
+            last = now, asyncio.create_task(self._nodes.problem(needs_ready))
+            self._probes[needs_ready] = last
+        return await asyncio.shield(last[1])
 
 
 def address_of(request: HTTPConnection) -> str:

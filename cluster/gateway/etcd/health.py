@@ -44,7 +44,7 @@ async def watch(
 
 
 async def _status(call: EtcdCall) -> int:
-    return _NOT_SERVING if await call.service.problem() else _SERVING
+    return _NOT_SERVING if await call.service.problem(needs_ready=False) else _SERVING
 
 
 METHODS: Final = (

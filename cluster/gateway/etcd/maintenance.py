@@ -131,7 +131,9 @@ async def health_problem(
         return "ALARM NOSPACE"
     if needs_leader and view.leader is None:
         return "RAFT NO LEADER"
-    return (view.problem if needs_leader else None) or await service.problem()
+    if needs_leader and view.problem:
+        return view.problem
+    return await service.problem(needs_ready=needs_leader)  # a hung node's view is out of date
 
 
 def _out_of_space(view: ClusterView) -> list[int]:

@@ -22,7 +22,6 @@ from jh2.hyperframe.frame import GoAwayFrame, SettingsFrame
 
 from cluster.core.config.etcd import EtcdSettings
 from cluster.features.etcd.view import ClusterView
-from cluster.gateway.backend.callers import Callers
 from cluster.gateway.backend.nodes import Nodes
 from cluster.gateway.backend.service import Service
 from cluster.gateway.etcd import errors
@@ -57,9 +56,7 @@ async def serve(
     node_files: Reloader[Any] | None,
 ) -> None:
     """Serve until `stop` is set. Call `started` once the port is open, and `alive` regularly."""
-    limits = settings.limits
-    callers = Callers(nodes.client, limits.callers_max, limits.tickets_max)
-    service = Service(settings, callers, "etcd port")
+    service = Service(settings, nodes, "etcd port")
     app = Application(service, nodes, view)
     certificate = None
     if settings.certificate and settings.key:

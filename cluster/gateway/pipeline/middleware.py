@@ -163,8 +163,10 @@ class Middleware:
             headers["Access-Control-Expose-Headers"] = EXPOSED_HEADERS
 
     async def _probe(self, path: str) -> Response:
-        """Respond to a liveness or readiness probe. The gateway is ready if a node responds."""
+        """Respond to a liveness or readiness probe. The gateway is ready if a node is."""
         problem = None
-        if path == "/readyz":
-            problem = "stopping" if self.service.closing.is_set() else await self.service.problem()
+        if path == "/readyz" and self.service.closing.is_set():
+            problem = "stopping"
+        elif path == "/readyz":
+            problem = await self.service.problem(needs_ready=True)
         return Response(f"{problem or 'ok'}\n", 503 if problem else 200, media_type="text/plain")
