@@ -79,6 +79,8 @@ class Readiness:
             errors = [self._links.connection_error(voter) for voter in missing]
             what = "no majority" if cut_off else "no leader"
             return f"{what}: {'; '.join(errors)}" if errors else what
+        if core.needs_snapshot and not core.is_leader:
+            return "waiting for a snapshot from the leader"
         if not self.has_caught_up:
             return "catching up with the others"
         if not missing:

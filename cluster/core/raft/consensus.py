@@ -79,6 +79,7 @@ class Consensus:
         self.term = self._election.term
         self.is_leader = False
         self.is_idle = False  # nothing waits for this follower's state; the driver sets it
+        self.needs_snapshot = False  # according to the leader; earlier releases do not say
         # Only a hint; a linearizable read is needed to confirm it.
         self.leader: str | None = None
         # Not stored: the state's applied index is a lower bound for the commit index.
@@ -413,6 +414,7 @@ class Consensus:
             self._set_leader(leader, now)
         self._leader_heard_at = now
         self._refresh_at = now + self.timing.heartbeat * REFRESH_SHARE
+        self.needs_snapshot = "needs_snapshot" in message
         self._peer_stall = message["stall"]
         self._quorum_fsync_s = message.get("fsync", 0.0)
         self.clock.follow(message["wall"], now, term, message.get("elapsed", 0))

@@ -270,7 +270,10 @@ class Replicator(Consensus):
     def _heartbeat_message(self, progress: ReplicationProgress) -> Message:
         """Return a message without entries that commits what the peer is known to have."""
         progress.sent_commit = min(self.commit_index, progress.match)
-        return self._base_message(progress.flight, progress.sent_commit)
+        message = self._base_message(progress.flight, progress.sent_commit)
+        if progress.snapshotting:  # that commit index hides from the peer how far it lags
+            message["needs_snapshot"] = True
+        return message
 
     def _base_message(self, flight: int, commit_index: int) -> Message:
         return {

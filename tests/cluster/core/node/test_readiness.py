@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 import trio
 
 from cluster.core.node.readiness import SETTLES_S
 from simulation.node.world import World
 from tests.simulation.healing import seconds_to_first_write
-from tests.simulation.scripted import Scripted, until
+from tests.simulation.scripted import Scripted, leader, until
 
 pytestmark = pytest.mark.slow
 
@@ -79,5 +81,31 @@ def test_partitioned_node_reports_unreachable_peers() -> None:
             world.stage.heal("a", other)
             world.stage.heal(other, "a")
         await until(lambda: problem(world, "a") is None)
+
+    Scripted(script).run()
+
+
+def test_follower_that_waits_for_a_snapshot_is_not_ready() -> None:
+    """It was suspended, so it has not noticed that it had no leader. Its reads wait meanwhile."""
+
+    async def script(world: World) -> None:
+        await until(lambda: all(problem(world, name) is None for name in "abc"))
+        first = await leader(world)
+        behind = world.stage.others(first)[0]
+        leading, lagging = world.machines[first], world.machines[behind]
+        assert leading.node is not None
+        leading.node.housekeeping.log_entries_max = 4
+        world.stage.freeze(behind, 4.0)
+        for other in world.stage.others(behind):
+            world.stage.disconnect(other, behind)
+        async with world.open_client(901, Random(2), first=first) as client:
+            for number in range(20):
+                await client.put(f"missed/{number}", b"v")
+        await until(lambda: leading.core.log.first.index > lagging.core.log.last.index + 1)
+        world.stage.no_files(first, True)  # delays the snapshot, as a large state does
+        await until(lambda: leading.core.snapshots_due() == [behind])
+        await until(lambda: problem(world, behind) == "waiting for a snapshot from the leader")
+        world.stage.no_files(first, False)
+        await until(lambda: problem(world, behind) is None)
 
     Scripted(script).run()
