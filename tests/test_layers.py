@@ -31,8 +31,8 @@ IO_MODULES = {
     "cluster/core/raft": "dialer engine sqlite_log transport wal_tail",
     "cluster/core/server": "caller connection fetching handshake idle_groups membership reads"
     " request_reply request_tasks server streams write_delays write_queue",
-    "cluster/core/storage": "comparison damaged_peers datadir disk_space housekeeping indexing"
-    " large_files repairs stamp storage throttle",
+    "cluster/core/storage": "checkpoint_monitor comparison damaged_peers datadir disk_space"
+    " housekeeping indexing large_files repairs stamp storage throttle",
     "cluster/core/system": "blocking file_permissions private_files",
     "cluster/features/backup": "archive atomic_file capture download schedule service",
     "cluster/features/erasure": "purge watching",

@@ -92,6 +92,13 @@ groups:
           summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left"
           description: "Writes are refused once a majority of the nodes has less than tremula_disk_reserve_bytes free."
           runbook: "cluster docs runbooks/disk-full"
+      - alert: TremulaCheckpointsBlocked
+        expr: tremula_checkpoint_blocked_seconds > 300
+        labels: {severity: ticket}
+        annotations:
+          summary: "another program has kept a query open on {{ $labels.file }} of {{ $labels.instance }} for {{ $value | humanizeDuration }}"
+          description: "Its write-ahead file grows with every write. End that query; `cluster doctor` says how to find the program."
+          runbook: "cluster docs runbooks/disk-full"
       - alert: TremulaBackupTooOld
         # two intervals of the schedule, or two days without one
         expr: min(tremula_backup_age_seconds) > 2 * (min(tremula_backup_interval_seconds) or vector(86400))

@@ -2,8 +2,9 @@
 
 The state is one SQLite database in WAL mode. Commits are not synced (`synchronous=NORMAL`): the
 Raft log still has whatever a power loss destroys, because it is compacted only up to a completed
-`checkpoint`. Every page has a checksum (the cksumvfs extension), which is verified when the page is
-read from the file. verified_wal.py covers the pages in the write-ahead file.
+`checkpoint` or a sync of the write-ahead file. Every page has a checksum (the cksumvfs extension),
+which is verified when the page is read from the file. verified_wal.py covers the pages in the
+write-ahead file.
 
 This module does not interpret rows; the state machine does.
 """
@@ -147,7 +148,7 @@ class Checkpoint(NamedTuple):
 
 def connect(
     path: str | Path, *, vfs: str | None = None, is_secondary: bool = False
-) -> apsw.Connection:
+) -> verified_wal.VerifyingConnection:
     """Open a connection without checking the state, for a checkpoint or copy in another thread.
 
     `vfs` replaces the checksum VFS, and should be built on it. `is_secondary` means that the

@@ -60,6 +60,7 @@ class VerifyingConnection(apsw.Connection):
         statementcachesize: int = 100,
     ) -> None:
         super().__init__(str(path), flags=flags, vfs=vfs, statementcachesize=statementcachesize)
+        self.is_closed = False  # unlike SQLite's own state, any thread may read this
         self._counter = counter
         self.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
 
@@ -73,6 +74,7 @@ class VerifyingConnection(apsw.Connection):
                 verify_recovery(self, self._counter)
                 self.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
         super().close(force)
+        self.is_closed = True
 
 
 def checkpoint(connection: apsw.Connection) -> tuple[int, int]:
@@ -87,6 +89,24 @@ def restart(connection: apsw.Connection) -> None:
     A thread calls this to spare the event loop that fsync. It changes no data.
     """
     connection.pragma("user_version", connection.pragma("user_version"))
+
+
+def sync(path: Path) -> bool:
+    """Make the commits in a database's write-ahead file durable, without taking any lock.
+
+    SQLite syncs that file only for a checkpoint that can move pages. Returns False if no more files
+    can be opened.
+    """
+    flags = apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_READWRITE
+    try:
+        file = apsw.VFSFile("", f"{path}-wal", [flags, 0])
+    except apsw.CantOpenError:
+        return False
+    try:
+        file.xSync(apsw.SQLITE_SYNC_NORMAL)
+    finally:
+        file.xClose()
+    return True
 
 
 def verify_frames(connection: apsw.Connection) -> None:

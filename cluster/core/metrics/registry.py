@@ -84,6 +84,10 @@ CORE_METRICS: Mapping[str, Sampled] = {
     "tremula_replies_bytes": Sampled("Bytes of replies not fetched yet."),
     "tremula_state_bytes": Sampled("Size of state.db without its write-ahead file."),
     "tremula_state_free_bytes": Sampled("Bytes inside state.db that are free for reuse."),
+    "tremula_checkpoint_blocked_seconds": Sampled(
+        "How long another program's query has blocked the checkpoints of a database, or 0.",
+        ("file",),
+    ),
     "tremula_disk_free_bytes": Sampled("Free bytes on the disk of the data directory."),
     "tremula_disk_reserve_bytes": Sampled(
         "Bytes to keep free on that disk. With less, the node is low on disk space."

@@ -30,6 +30,7 @@ from cluster.core.raft.membership import Membership
 from cluster.core.raft.snapshot import UNCONFIRMED_NOTE
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.raft.transport import Transport
+from cluster.core.storage.checkpoint_monitor import CheckpointMonitor
 from cluster.core.storage.datadir import DataDir
 from cluster.core.storage.disk_space import DiskSpace
 from cluster.core.storage.divergence import Divergence
@@ -141,6 +142,7 @@ class Replica:
             observe_step=self._metrics.raft_tick_seconds.observe,
         )
         self.storage.disk = driver.disk
+        self.storage.checkpoints.log = self._log
         self.storage.pause_apply = self.engine.pause_apply
         return self.storage, self.engine
 
@@ -232,6 +234,10 @@ class Replica:
         self.storage.report_damage(damage)
         return True
 
+    def checkpoint_monitors(self) -> list[CheckpointMonitor]:
+        """Return those of the open databases that other programs can read."""
+        return [each.checkpoints for each in (self.storage, self.index) if each is not None]
+
     def findings(self) -> Iterator[Finding]:
         """Report to `cluster doctor` an unconfirmed copy, a slow disk, and failing checkpoints."""
         if self.storage is not None and (seconds := self.storage.disk.median_s) >= SLOW_DISK_S:
@@ -243,6 +249,8 @@ class Replica:
         if self._checkpoint_error is not None:
             text = f"{_CHECKPOINT_FAILED}: {self._checkpoint_error}"
             yield Finding("disk", "problem", text, "Check the disk and the kernel's log.")
+        for monitor in self.checkpoint_monitors():
+            yield from monitor.findings()
 
     def _observe_fsync(self, seconds: float) -> None:
         self._metrics.raft_fsync_seconds.observe(seconds)

@@ -1,8 +1,9 @@
 """Limit disk usage: checkpoint the state, and compact the Raft log up to the checkpoint.
 
-The log is never cut beyond an index that a completed checkpoint has made durable. A short tail is
-always kept for lagging peers, and for a while also the entries that a connected peer still needs.
-Entries are deleted in slices, between Raft steps.
+The log is never cut beyond an index that is durable in the state: by a completed checkpoint or,
+while a reader blocks those, by a sync of the write-ahead file. A short tail is always kept for
+lagging peers, and for a while also the entries that a connected peer still needs. Entries are
+deleted in slices, between Raft steps.
 
 `run` checks every second whether a checkpoint is due, and `_compact` then chooses where to cut.
 Cutting only moves the start of the log; a *sweep* deletes the rows before it. To *scrub* the log is
@@ -66,6 +67,9 @@ class Housekeeping:
             durable = await self.storage.checkpoint()
             if durable is not None:
                 checkpointed = durable
+            elif self._is_log_full():
+                durable = await self.storage.sync_if_blocked()
+            if durable is not None:
                 await self._compact(durable)
 
     def _bytes_max(self) -> int:

@@ -26,6 +26,7 @@ import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing, suppress
+from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -34,6 +35,7 @@ import trio
 
 from cluster.core.machine import state, verified_wal
 from cluster.core.machine.corruption import CorruptState, storage_error
+from cluster.core.storage.checkpoint_monitor import CheckpointMonitor
 from cluster.core.storage.datadir import replace_database
 from cluster.core.storage.storage import Storage
 from cluster.core.system.blocking import Blocking
@@ -54,7 +56,7 @@ PAUSE_S: Final = 0.001  # between two slices
 BUSY_LATE_S: Final = 0.002  # waking up this late means that the event loop is busy
 BUSY_EVENTS: Final = 200  # written or consumed per POLL_INTERVAL_S; more means heavy load
 BUSY_SHARE: Final = 0.1  # of the event loop's time, while any entries are being applied
-RETRY_S: Final = 5.0  # after a disk error
+RETRY_S: Final = 5.0  # after a disk error, or a blocked checkpoint
 SLICE_S: Final = 0.0003  # then requests that arrived meanwhile are served
 STEPS_MAX: Final = 4  # per slice, in case the clock does not advance
 STEP_EVENTS: Final = 256  # half a millisecond where they have little in common
@@ -139,6 +141,7 @@ class EventIndex:
     ) -> None:
         self.path = path
         self.rebuilds = 0
+        self.checkpoints = CheckpointMonitor(path, logger)
         self.may_grow: Callable[[], bool] = lambda: True  # whether there is enough disk space
         self._cluster_id = cluster_id
         self._log = followed
@@ -262,6 +265,7 @@ class EventIndex:
         try:
             with self._opening:
                 connection = _connect(self.path, readonly=True)
+                self.checkpoints.add_reader(connection)
                 verified_wal.verify_frames(connection)
                 connection.execute("BEGIN")
                 sources = event_query.sources(connection, recent)
@@ -333,7 +337,10 @@ class EventIndex:
 
     async def _follow(self) -> None:
         """Wait for new entries, and then work in slices until the index has caught up."""
-        await self._changed.wait()
+        with trio.move_on_after(RETRY_S if self.checkpoints.blocked_attempts else inf):
+            await self._changed.wait()
+        if self.checkpoints.blocked_attempts:  # to notice that the reader has ended
+            await self._checkpoint_if_due()
         self._changed = trio.Event()
         self._is_notified = False
         self._polled_at, self._polled_traffic = trio.current_time(), self._log.event_traffic
@@ -357,8 +364,15 @@ class EventIndex:
             if was_written_to or self._is_heavy:  # many slices fit between two large entries
                 pause_s = max(PAUSE_S, (trio.current_time() - started) / BUSY_SHARE)
             if self._written_bytes >= CHECKPOINT_BYTES:
-                self._written_bytes = 0
-                await self._blocking(_checkpoint, self.path)
+                await self._checkpoint_if_due()
+
+    async def _checkpoint_if_due(self) -> None:
+        if trio.current_time() >= self.checkpoints.retry_at:
+            self._written_bytes = 0
+            self.checkpoints.begin_attempt()
+            blocked_pages = await self._blocking(_checkpoint, self.path)
+            if blocked_pages is not None:
+                self.checkpoints.end_attempt(blocked_pages * PAGE_BYTES)
 
     def _has_heavy_traffic(self) -> bool:
         """Check whether so many events were written or consumed since the last poll that indexing
@@ -472,7 +486,7 @@ class EventIndex:
         return True
 
 
-def _connect(path: Path, *, readonly: bool = False) -> apsw.Connection:
+def _connect(path: Path, *, readonly: bool = False) -> verified_wal.VerifyingConnection:
     state.register_checksums()
     if not readonly:
         create_private_database(path)
@@ -489,9 +503,13 @@ def _connect(path: Path, *, readonly: bool = False) -> apsw.Connection:
     return connection
 
 
-def _checkpoint(path: Path) -> None:
-    """Move the write-ahead file into the database so that it can be reused. Runs in a thread."""
-    # If a reader blocks it, it is left to the next checkpoint.
+def _checkpoint(path: Path) -> int | None:
+    """Move the write-ahead file into the database so that it can be reused. Runs in a thread.
+
+    Returns the number of pages that a reader has blocked, or None if the file was locked.
+    """
     with closing(_connect(path)) as connection, suppress(apsw.BusyError):
-        verified_wal.checkpoint(connection)
+        pages, moved = verified_wal.checkpoint(connection)
         verified_wal.restart(connection)
+        return pages - moved
+    return None

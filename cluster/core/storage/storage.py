@@ -47,6 +47,7 @@ from cluster.core.raft.disk_latency import DiskLatency
 from cluster.core.raft.log import LogStore, StorageFailed
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.snapshot import SnapshotSink, SnapshotSource
+from cluster.core.storage.checkpoint_monitor import CheckpointMonitor
 from cluster.core.storage.datadir import DataDir, replace_database
 from cluster.core.storage.divergence import ComparisonVerdict
 from cluster.core.storage.large_files import freed_in_thread, sync_data
@@ -145,6 +146,7 @@ class Storage:
         self._snapshot_count = 0
         self._checkpointed_at = -inf
         self._checkpointed_pages = 0
+        self.checkpoints = CheckpointMonitor(directory.state_path)
         self._recorded: deque[tuple[int, int, bytes]] | None = None
         self.recorded_bytes = 0  # of the entries in `recording`; its user subtracts what it takes
         self.is_closed = False  # replacing the file failed, so the node must stop
@@ -261,13 +263,38 @@ class Storage:
 
     def is_checkpoint_due(self) -> bool:
         """Return whether enough time has passed or enough was written to pay for a checkpoint."""
+        if trio.current_time() < self.checkpoints.retry_at:
+            return False
         fsync_s = max(self.disk.median_s, self.disk.current_s)
         due = self._checkpointed_at + CHECKPOINT_EVERY_FSYNCS * fsync_s
         pages = state.pages_written(self.machine.connection) - self._checkpointed_pages
         return trio.current_time() >= due or pages * state.PAGE_BYTES >= state.CACHE_BYTES // 2
 
     async def checkpoint(self) -> int | None:
-        """Make the applied state durable, and return the index up to which the log may be cut.
+        """Make the applied state durable, and return the index up to which the log may be cut."""
+        self.checkpoints.begin_attempt()
+        done = await self._checkpoint_in_rounds()
+        if done is None:
+            return None
+        if done.wal_pages or done.applied_index is not None:  # or it could not begin
+            self.checkpoints.end_attempt((done.wal_pages - done.moved_pages) * state.PAGE_BYTES)
+        return done.applied_index
+
+    async def sync_if_blocked(self) -> int | None:
+        """Make the state durable in the write-ahead file if readers keep blocking checkpoints, and
+        return the index up to which the log may be cut. The log would otherwise fill the memory."""
+        if self.checkpoints.blocked_attempts < 2:
+            return None
+        await commit_in_steps(self)
+        index = self.machine.applied_index
+        return index if await self._blocking(self._sync_in_thread) else None
+
+    def _sync_in_thread(self) -> bool:
+        with self._lock, translate_errors(self._directory.state_path):
+            return verified_wal.sync(self._directory.state_path)
+
+    async def _checkpoint_in_rounds(self) -> state.Checkpoint | None:
+        """Return the outcome of the last round, or None if no more files can be opened.
 
         Only a checkpoint between two writes empties the write-ahead file, so the last one runs in
         the event loop. Checkpoints in a thread go first, until little is left for it. On a
@@ -281,21 +308,20 @@ class Storage:
             written = state.pages_written(self.machine.connection)
             done = await self._blocking(self._checkpoint_in_thread)
             if done is None or done.wal_pages - done.moved_pages > LOOP_PAGES_MAX:
-                return None  # out of file descriptors, or a reader still needs the old pages
+                return done  # out of file descriptors, or a reader still needs the old pages
             self._limit_truncation()
             await commit_in_steps(self)
             if state.pages_written(self.machine.connection) - written <= LOOP_PAGES_MAX:
                 break
         if not self.disk.is_slow:
-            return state.checkpoint(self.machine.connection).applied_index
+            return state.checkpoint(self.machine.connection)
         with self.pause_apply():
             watchdog = trio.CancelScope()
             self.start_task(self._block_if_hanging, watchdog)
             try:
-                done = await self._blocking(partial(self._checkpoint_in_thread, restarts_wal=True))
+                return await self._blocking(partial(self._checkpoint_in_thread, restarts_wal=True))
             finally:
                 watchdog.cancel()
-        return None if done is None else done.applied_index
 
     async def _block_if_hanging(self, scope: trio.CancelScope) -> None:
         """Block the event loop until a hanging checkpoint ends, as the driver does for a commit.
@@ -358,6 +384,7 @@ class Storage:
     def _connect_reader(self, begin: str) -> apsw.Connection:
         try:
             connection = state.connect(self._directory.state_path, is_secondary=True)
+            self.checkpoints.add_reader(connection)
             connection.execute(begin)
             state.load(connection)  # opens the remaining files
         except apsw.CantOpenError:

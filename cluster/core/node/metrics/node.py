@@ -83,6 +83,10 @@ def publish_state(metrics: NodeMetrics, replica: Replica, disk_space: DiskSpace)
     )
     sample("tremula_state_bytes", lambda: {(): replica.directory.state_path.stat().st_size})
     sample("tremula_state_free_bytes", lambda: {(): disk_space.reusable_bytes})
+    sample(
+        "tremula_checkpoint_blocked_seconds",
+        lambda: {(each.path.name,): each.blocked_s for each in replica.checkpoint_monitors()},
+    )
     sample("tremula_disk_free_bytes", lambda: {(): disk_space.disk.free_bytes})
     sample("tremula_disk_reserve_bytes", lambda: {(): disk_space.reserve_bytes})
     sample("tremula_disk_refuses_writes", lambda: {(): bool(disk_space.growth_refusal())})

@@ -33,6 +33,9 @@ class CheckpointedStorage:
         await trio.lowlevel.checkpoint()
         return self.durable
 
+    async def sync_if_blocked(self) -> None:
+        await trio.lowlevel.checkpoint()
+
 
 class GrowingLog:
     """A real log that grows, and its housekeeping."""

@@ -50,6 +50,19 @@ tests:
           - {labels: 'ALERTS{alertname="TremulaSlowDisk", alertstate="firing", severity="ticket", instance="a"}', value: 1}
           - {labels: 'ALERTS{alertname="TremulaOverloaded", alertstate="firing", severity="ticket", instance="b", limit="write queue"}', value: 1}
 
+  - name: a query stays open on the state
+    interval: 1m
+    input_series:
+      - {series: 'tremula_raft_is_leader{instance="a"}', values: "1x10"}
+      - {series: 'tremula_checkpoint_blocked_seconds{instance="a", file="state.db"}', values: "0+60x10"}
+      - {series: 'tremula_checkpoint_blocked_seconds{instance="a", file="index.db"}', values: "0x10"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m}
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 7m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TremulaCheckpointsBlocked", alertstate="firing", severity="ticket", instance="a", file="state.db"}', value: 1}
+
   - name: nobody leads
     interval: 15s
     input_series:
