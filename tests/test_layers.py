@@ -45,7 +45,7 @@ IO_MODULES = {
     "cluster/features/jobs": "node_plugin node_worker waiting",
     "cluster/features/locks": "waiting",
     "cluster/features/schedules": "file_sync",
-    "cluster/features/space": "defrag scans",
+    "cluster/features/space": "defrag scans state_size",
     "cluster/features/support": "report",
     "cluster/features/vetoes": "gate node_rules ordering rule_calls unchecked_schedules",
     "cluster/features/webhooks": "admin node_plugin",

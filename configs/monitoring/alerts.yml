@@ -92,6 +92,15 @@ groups:
           summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left"
           description: "Writes are refused once a majority of the nodes has less than tremula_disk_reserve_bytes free."
           runbook: "cluster docs runbooks/disk-full"
+      - alert: TremulaStateLarge
+        expr: |
+          topk(1, max by (part) (tremula_state_part_bytes))
+            and on () max(tremula_state_bytes - tremula_state_free_bytes) >= 3500000000
+        labels: {severity: ticket}
+        annotations:
+          summary: "the state has reached 70% of the supported 5 GB; its largest part is {{ $labels.part }}, with {{ $value | humanize }}B"
+          description: "`cluster doctor` says what to change, and `cluster usage` shows what takes the space."
+          runbook: "cluster docs runbooks/disk-full"
       - alert: TremulaCheckpointsBlocked
         expr: tremula_checkpoint_blocked_seconds > 300
         labels: {severity: ticket}

@@ -262,7 +262,7 @@ export type Usage = { node: string; bytes: Integer; parts: UsageParts; disk_free
 /** The keys with one prefix, or the events of one topic or pattern. */
 export type UsageGroup = { name: string; count: Integer; bytes: Integer };
 /** The bytes of a data directory by their use. */
-export type UsageParts = { keys: Integer; key_history: Integer; events: Integer; delayed_events: Integer; jobs: Integer; dead_letters: Integer; other_state: Integer; indexes: Integer; free_pages: Integer; raft_log: Integer; write_ahead_files: Integer; other_files: Integer };
+export type UsageParts = { keys: Integer; key_history: Integer; events: Integer; delayed_events: Integer; jobs: Integer; workflows: Integer; dead_letters: Integer; other_state: Integer; indexes: Integer; free_pages: Integer; raft_log: Integer; write_ahead_files: Integer; other_files: Integer };
 /** A veto rule with its state. */
 export type VetoRule = { name: string; operations?: "delete" | "job" | "member" | "publish" | "put" | "respond" | Array<"delete" | "job" | "member" | "publish" | "put" | "respond">; keys?: string | null; topics?: string | null; queues?: string | null; require?: string | null; schema?: unknown; ask?: string | null; reason?: string | null; mode?: "audit" | "enforce" | "warn"; on_failure?: "allow" | "refuse"; priority?: Integer; timeout_ms?: Integer; transform?: boolean; covers_handlers?: boolean; version?: Integer; type: string; enabled: boolean; refused: Integer; passed: Integer; last: Objection | null; nodes: Array<string>; by_request: boolean; differing: Array<string> };
 /** The keys of a `[[hooks.veto]]` table. Rules that run code come only from local files. */

@@ -249,15 +249,15 @@ def _stored_integer(connection: apsw.Connection, page_number: int, column: int) 
     if kind != _TABLE_LEAF or rows != 1:
         return None
     for _ in range(2):  # the size of the row, and its rowid
-        _, at = _varint(page, at)
-    header_bytes, type_at = _varint(page, at)
+        _, at = read_varint(page, at)
+    header_bytes, type_at = read_varint(page, at)
     at += header_bytes
     # The record's header has a serial type for each column. Types 0 to 9 have fixed sizes, and 8
     # and 9 are the constants 0 and 1. A blob or a text of n bytes has the type 2n + 12 or 2n + 13.
     size = serial_type = 0
     for _ in range(column + 1):
         at += size
-        serial_type, type_at = _varint(page, type_at)
+        serial_type, type_at = read_varint(page, type_at)
         size = (
             (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)[serial_type]
             if serial_type < 10
@@ -266,7 +266,7 @@ def _stored_integer(connection: apsw.Connection, page_number: int, column: int) 
     return 1 if serial_type == 9 else int.from_bytes(page[at : at + size], "big", signed=True)
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+def read_varint(data: bytes, at: int) -> tuple[int, int]:
     """Return a small variable-length integer, and the offset after it."""
     value = 0
     while data[at] & 0x80:

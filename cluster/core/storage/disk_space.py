@@ -70,6 +70,7 @@ class DiskSpace:
         self.disk = measure(path)
         self.reusable_bytes = 0  # free pages inside the state file
         self.state_bytes = 0
+        self.on_poll: list[Callable[[], None]] = []  # the sizes were measured again
         self._name = name
         self._path = path
         self._measure = measure
@@ -138,6 +139,8 @@ class DiskSpace:
                     if member.name != self._name:
                         transport.send(member.name, message)
             self.evaluate_majority(core.members, transport.is_up)
+            for callback in self.on_poll:
+                callback()
             await trio.sleep(self._poll_interval_s())
 
     def measure_disk(self) -> None:

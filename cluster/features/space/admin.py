@@ -14,6 +14,7 @@ from cluster.core.machine import state
 from cluster.core.storage.datadir import INDEX, LOG, STATE
 from cluster.features.space.breakdown import Breakdown, TopicBreakdown, event_sizes, key_group
 from cluster.features.space.defrag import Defragmenter
+from cluster.features.space.parts import OTHER, PARTS, part_of
 from cluster.features.space.scans import Scans, event_page, in_slices, key_page
 from tremula.errors import Malformed
 from tremula.events.topics import compiled, validate_pattern
@@ -25,15 +26,6 @@ if TYPE_CHECKING:
 
 ROWS_DEFAULT: Final = 10
 
-_PARTS: Final = {
-    "keys": ("kv", "lease_keys"),
-    "key_history": ("key_history", "key_shared_revisions"),
-    "events": ("event_batches", "topic_tails", "message_ids"),
-    "delayed_events": ("delayed_", "timer"),
-    "jobs": ("job",),
-    "dead_letters": ("dead_letter",),
-}
-"""The prefixes of the names of each part's tables."""
 _TABLE_SIZES: Final = (
     "SELECT name, (SELECT type FROM sqlite_schema AS s WHERE s.name = d.name), pgsize"
     " FROM dbstat AS d WHERE aggregate = TRUE"
@@ -110,11 +102,10 @@ def _checked_limit(limit: int | None) -> int:
 
 def _state_parts(connection: apsw.Connection) -> Counter[str]:
     """Return the bytes of `state.db` by part. Reads every page."""
-    parts = Counter(dict.fromkeys((*_PARTS, "other_state", "indexes"), 0))
+    parts = Counter(dict.fromkeys((*PARTS, OTHER, "indexes"), 0))
     tables: list[Any] = connection.execute(_TABLE_SIZES).fetchall()
     for name, kind, size in tables:
-        owners = (part for part, prefixes in _PARTS.items() if name.startswith(prefixes))
-        parts["indexes" if kind == "index" else next(owners, "other_state")] += size
+        parts["indexes" if kind == "index" else part_of(name)] += size
     parts["free_pages"] = state.sizes(connection)[1]
     return parts
 

@@ -17,6 +17,7 @@ class UsageParts(TypedDict):
     events: int
     delayed_events: int
     jobs: int
+    workflows: Annotated[int, Doc("The journals and signals of runs.")]
     dead_letters: int
     other_state: Annotated[int, Doc("Sessions, groups, schedules, webhooks, tokens and the like.")]
     indexes: Annotated[int, Doc("The indexes of keys and jobs, and the event index.")]

@@ -50,6 +50,21 @@ tests:
           - {labels: 'ALERTS{alertname="TremulaSlowDisk", alertstate="firing", severity="ticket", instance="a"}', value: 1}
           - {labels: 'ALERTS{alertname="TremulaOverloaded", alertstate="firing", severity="ticket", instance="b", limit="write queue"}', value: 1}
 
+  - name: the state grows, and free pages do not count
+    interval: 1m
+    input_series:
+      - {series: 'tremula_raft_is_leader{instance="a"}', values: "1x10"}
+      - {series: 'tremula_state_bytes{instance="a"}', values: "4000000000x10"}
+      - {series: 'tremula_state_free_bytes{instance="a"}', values: "1000000000-100000000x10"}
+      - {series: 'tremula_state_part_bytes{instance="a", part="events"}', values: "2000000000+100000000x10"}
+      - {series: 'tremula_state_part_bytes{instance="a", part="keys"}', values: "1000000000x10"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m}
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 7m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TremulaStateLarge", alertstate="firing", severity="ticket", part="events"}', value: 1}
+
   - name: a query stays open on the state
     interval: 1m
     input_series:

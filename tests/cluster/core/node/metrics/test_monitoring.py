@@ -38,7 +38,7 @@ SCRAPED_LABELS = {"instance", "job"}  # Prometheus adds them
 NOT_OURS = {"up"}
 FUNCTIONS = {
     "and", "avg", "by", "count", "histogram_quantile", "increase", "label_values", "max", "min",
-    "offset", "on", "or", "rate", "sum", "time", "unless", "vector", "without",
+    "offset", "on", "or", "rate", "sum", "time", "topk", "unless", "vector", "without",
 }  # fmt: skip
 
 
