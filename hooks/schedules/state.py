@@ -21,6 +21,14 @@ import msgpack
 
 from hooks import authors
 from hooks.limits import FIRED_BYTES_MAX, FIRINGS_MAX, SCHEDULE_BYTES_MAX, SCHEDULES_MAX
+from hooks.schedules.definitions import (
+    are_times,
+    is_definition,
+    is_firing,
+    is_identical,
+    is_move,
+    with_marks,
+)
 from pubsub import history
 from pubsub.apply import Apply
 from pubsub.group_state import job_definitions
@@ -28,7 +36,6 @@ from pubsub.group_state import job_tables as tables
 from pubsub.group_state.effect_unit import STORED_BYTES_SINCE, run_atomically, validate_operations
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.group_state.job_schedules import HAS_NO_WORKER
-from pubsub.jobs import no_defaults
 from pubsub.wall_clock import correction_at
 from tremula.events.event import compress_meta, expand_meta
 from tremula.events.topics import validate_name
@@ -116,7 +123,7 @@ def define(
         return refused
     if apply.version < IDEMPOTENT_SINCE:
         return store(apply, name, definition, slot_ms, due_ms, local_ms)
-    is_valid = isinstance(name, str) and _is_definition(definition)
+    is_valid = isinstance(name, str) and is_definition(definition)
     if is_valid and (known := find(apply.connection, name)):
         known = _adopt_marks(apply, known, definition, starts_now is True)
         if is_identical(known.definition, definition, starts_now is True):
@@ -126,14 +133,6 @@ def define(
             authors.record(apply, authors.SCHEDULE, name)
             return False
     return store(apply, name, definition, slot_ms, due_ms, local_ms)
-
-
-def with_marks(definition: dict[str, Any]) -> dict[str, Any]:
-    """Return a definition as it is stored for a client of release 0.5; see `no_defaults`."""
-    if validate_operations(definition["effects"]):
-        return definition
-    effects = [[name, no_defaults.marked(name, args)] for name, args in definition["effects"]]
-    return {**definition, "effects": effects}
 
 
 def mark_older_submissions(apply: Apply, previous_version: int) -> None:
@@ -168,29 +167,13 @@ def _replace_definition(
     return known._replace(definition=definition)
 
 
-def is_identical(old: dict[str, Any], new: dict[str, Any], ignores_start: bool) -> bool:
-    """Compare definitions, disregarding explicit defaults and the order of excluded days."""
-
-    def canonical(definition: dict[str, Any]) -> dict[str, Any]:
-        timing = definition.get("timing")
-        if isinstance(timing, dict):
-            days = timing.get("excluded", [])
-            if isinstance(days, list) and all(isinstance(day, str) for day in days):
-                timing = {**timing, "excluded": set(days)}
-            if ignores_start:
-                timing = {**timing, "from_ms": None}
-        return {"missed": "latest", **definition, "timing": timing}
-
-    return canonical(old) == canonical(new)
-
-
 def store(
     apply: Apply, name: Any, definition: Any, slot_ms: Any, due_ms: Any, local_ms: Any = None
 ) -> bool | Rejection:
     """Create or replace a schedule, even if it is defined in a file."""
     if problem := validate_name(name, "name"):
         return malformed(problem)
-    if not _is_definition(definition) or not _are_times(slot_ms, due_ms, local_ms):
+    if not is_definition(definition) or not are_times(slot_ms, due_ms, local_ms):
         return malformed("schedule.define: expected a definition and its times")
     if refused := validate_operations(definition["effects"]):
         return refused
@@ -251,7 +234,7 @@ def restart(
     known = _find_or_reject(apply, name, digest)
     if isinstance(known, Rejection):
         return known
-    if not _are_times(slot_ms, due_ms, local_ms):
+    if not are_times(slot_ms, due_ms, local_ms):
         return malformed("schedule.restart: expected the times of the next slot")
     if known.is_paused:
         apply.connection.execute(
@@ -267,7 +250,7 @@ def move(apply: Apply, moves: Any) -> int | Rejection:
 
     Used after a time zone's rules change. A slot moves only if it is still the next one.
     """
-    if not isinstance(moves, list | tuple) or not all(map(_is_move, moves[:FIRINGS_MAX])):
+    if not isinstance(moves, list | tuple) or not all(map(is_move, moves[:FIRINGS_MAX])):
         return malformed("schedule.move: expected a list of slots")
     execute, moved = apply.connection.execute, 0
     for name, slot_ms, *times in moves[:FIRINGS_MAX]:
@@ -287,7 +270,7 @@ def fire(apply: Apply, firings: Any) -> int | Rejection:
     It stops once its events reach the size of a request, or before it replaces too many stored
     bytes. The remaining slots stay due.
     """
-    if not isinstance(firings, list | tuple) or not all(map(_is_firing, firings[:FIRINGS_MAX])):
+    if not isinstance(firings, list | tuple) or not all(map(is_firing, firings[:FIRINGS_MAX])):
         return malformed("schedule.fire: expected a list of firings")
     fired, events = 0, apply.packed_events
     before, replaced = len(events), 0
@@ -327,8 +310,8 @@ def job_ended(apply: Apply, job_id: int, error: str | None) -> None:
     if schedule is None:
         return
     # Any client can send these headers and this correlation id, but not as another actor.
-    is_firing = expand_meta(content.meta)[:3] == (schedule.actor, f"{name}@{slot_ms}", None)
-    if is_firing or apply.version < AUTHENTICATED_SINCE:
+    is_own = expand_meta(content.meta)[:3] == (schedule.actor, f"{name}@{slot_ms}", None)
+    if is_own or apply.version < AUTHENTICATED_SINCE:
         _record_outcome(
             apply, schedule, None if error is None else f"job {job_id} is dead: {error}"
         )
@@ -566,31 +549,3 @@ def _schedule(row: Any) -> ScheduleRow:
     stored = ScheduleRow(*row)
     definition = msgpack.unpackb(stored.definition, strict_map_key=False)
     return stored._replace(definition=definition, is_paused=bool(stored.is_paused))
-
-
-def _is_definition(value: Any) -> bool:
-    return (
-        isinstance(value, dict)
-        and all(isinstance(name, str) for name in value)
-        and "effects" in value
-        and _are_times(value.get("times"), value.get("pause_after"))
-    )
-
-
-def _are_times(*times: Any) -> bool:
-    return all(time is None or is_count(time) for time in times)
-
-
-def _is_move(value: Any) -> bool:
-    match value:
-        case [str(), slot_ms, new_slot_ms, due_ms, local_ms]:
-            return all(map(is_count, (slot_ms, new_slot_ms, due_ms))) and _are_times(local_ms)
-    return False
-
-
-def _is_firing(value: Any) -> bool:
-    match value:
-        case [str(), slot_ms, fires_ms, skipped, next_ms, due_ms, local_ms]:
-            times = (fires_ms, next_ms, due_ms, local_ms)
-            return is_count(slot_ms) and is_count(skipped) and _are_times(*times)
-    return False

@@ -21,6 +21,7 @@ from cluster.features.vetoes.proposed_changes import RequestNotApplied, effects_
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.schedules import state as schedule_state
 from hooks.schedules.cron_syntax import step_warning
+from hooks.schedules.definitions import is_identical, with_marks
 from hooks.schedules.firing import MISSED, next_times
 from hooks.schedules.timing import Timing, from_stored, parse, upcoming
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
@@ -61,9 +62,9 @@ async def add(
     if times[0] is None:
         await catch_up(node)  # another node may just have added it
         known = schedule_state.find(node.machine.connection, name)
-        if known is not None and schedule_state.is_identical(
-            schedule_state.with_marks(known.definition),
-            schedule_state.with_marks(definition),
+        if known is not None and is_identical(
+            with_marks(known.definition),
+            with_marks(definition),
             False,
         ):
             return False  # it was added before its time
