@@ -33,6 +33,11 @@ def is_identical(old: dict[str, Any], new: dict[str, Any], ignores_start: bool) 
     return canonical(old) == canonical(new)
 
 
+def has_same_timing(old: dict[str, Any], new: dict[str, Any], ignores_start: bool = False) -> bool:
+    """Compare only the timings of two definitions."""
+    return is_identical({"timing": old.get("timing")}, {"timing": new.get("timing")}, ignores_start)
+
+
 def is_definition(value: Any) -> bool:
     return (
         isinstance(value, dict)

@@ -87,6 +87,29 @@ def next_times(
     return _times(name, timing, next_slot(timing, after_ms, after_local_ms))
 
 
+def resumption(
+    name: str, timing: Timing, kept_ms: int | None, wall_ms: int
+) -> tuple[int, list[int | None]]:
+    """Return how many slots became due in a pause, and the times of the first one that has not.
+
+    `kept_ms` was the next slot when the pause began. A cron schedule counts up to `MISSED_MAX`.
+    """
+    if kept_ms is None or kept_ms > wall_ms:
+        return 0, next_times(name, timing, wall_ms)
+    passed_ms = wall_ms - timing.jitter_ms  # every slot up to here is due
+    skipped, times = 0, _times(name, timing, kept_ms)
+    for _ in range(MISSED_MAX):
+        if times[0] is None or not _is_due(times, wall_ms):
+            return skipped, times
+        intervals, slot_ms = skip_intervals(timing, times[0], passed_ms)
+        skipped += intervals + 1
+        times = next_times(name, timing, slot_ms)
+    # The count is incomplete, but a slot may still wait for its jitter.
+    start = next_times(name, timing, max(passed_ms, slot_ms))
+    *_, times = _due_times(name, timing, start, wall_ms, MISSED_MAX)
+    return skipped, times
+
+
 def moves(connection: apsw.Connection, after: str, wall_ms: int) -> tuple[list[list[Any]], str]:
     """Find slots that this machine's time zone data puts elsewhere, in one page of schedules.
 

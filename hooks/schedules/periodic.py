@@ -105,15 +105,24 @@ def _install(apply: Apply, planned: Installation) -> bool:
 def _store(apply: Apply, planned: Installation, owner: str, declared: dict[str, Any]) -> str | None:
     """Store the schedule with its owner as the author. Return why that is impossible, or None."""
     times = (planned.slot_ms, planned.due_ms, planned.shown_ms)
-    known = schedule_state.find(apply.connection, planned.name)
-    if known is not None and known.definition["timing"] == planned.timing:
-        times = (known.slot_ms, known.due_ms, known.shown_ms)  # it may be waiting for its jitter
+    if apply.version < schedule_state.KEPT_SLOTS_SINCE:
+        times = _released_times(apply, planned)
     definition = {**declared, "timing": planned.timing}
     meta = apply.meta
     apply.meta = compress_meta(owner, None, None, 0, None)
     stored = schedule_state.store(apply, planned.name, definition, *times)
     apply.meta = meta
     return stored.detail if isinstance(stored, Rejection) else None
+
+
+def _released_times(
+    apply: Apply, planned: Installation
+) -> tuple[int | None, int | None, int | None]:
+    """Before entry version 16, only a function's schedule kept a slot that waits for its jitter."""
+    known = schedule_state.find(apply.connection, planned.name)
+    if known is not None and known.definition["timing"] == planned.timing:
+        return known.slot_ms, known.due_ms, known.shown_ms
+    return planned.slot_ms, planned.due_ms, planned.shown_ms
 
 
 def _is_valid(value: Any) -> bool:

@@ -23,6 +23,7 @@ from hooks import authors
 from hooks.limits import FIRED_BYTES_MAX, FIRINGS_MAX, SCHEDULE_BYTES_MAX, SCHEDULES_MAX
 from hooks.schedules.definitions import (
     are_times,
+    has_same_timing,
     is_definition,
     is_firing,
     is_identical,
@@ -41,7 +42,7 @@ from tremula.events.event import compress_meta, expand_meta
 from tremula.events.topics import validate_name
 from tremula.jobs.states import HELD, READY, SCHEDULED
 from tremula.jobs.validation import NO_DEFAULTS_SINCE
-from tremula.limits.events import READ_BYTES_MAX, READ_ROWS_MAX, REPLACED_BYTES_MAX
+from tremula.limits.events import INTEGER_MAX, READ_BYTES_MAX, READ_ROWS_MAX, REPLACED_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
@@ -81,6 +82,9 @@ AUTHENTICATED_SINCE: Final = 10
 and a run or a restart carries the digest of the effects."""
 IDEMPOTENT_SINCE: Final = 10
 """From this entry version, an identical definition does not reset a schedule."""
+KEPT_SLOTS_SINCE: Final = 16
+"""From this entry version, a change or a pause keeps the next slot, or counts it as skipped. The
+row of a paused schedule then has a `slot_ms`, which only `kept_slot` returns."""
 
 
 class ScheduleRow(NamedTuple):
@@ -132,7 +136,23 @@ def define(
             )
             authors.record(apply, authors.SCHEDULE, name)
             return False
+        if starts_now is True and _keeps_interval(apply, known, definition):
+            definition = {**definition, "timing": known.definition["timing"]}
     return store(apply, name, definition, slot_ms, due_ms, local_ms)
+
+
+def _keeps_interval(apply: Apply, known: ScheduleRow, new: dict[str, Any]) -> bool:
+    """Return whether the restart of an unchanged interval would lose a slot that has come."""
+    slot_ms = kept_slot(apply.connection, known.name)
+    if apply.version < KEPT_SLOTS_SINCE or slot_ms is None or slot_ms > apply.wall_ms:
+        return False
+    timing = new.get("timing")
+    if not isinstance(timing, dict) or not has_same_timing(known.definition, new, True):
+        return False
+    jitter_ms = timing.get("jitter_ms")
+    return not known.is_paused or (
+        isinstance(jitter_ms, int) and apply.wall_ms - slot_ms <= jitter_ms
+    )
 
 
 def mark_older_submissions(apply: Apply, previous_version: int) -> None:
@@ -184,15 +204,26 @@ def store(
     known = find(apply.connection, name)
     if known is None and execute("SELECT count(*) FROM schedules").get >= SCHEDULES_MAX:
         return Rejection("limit_exceeded", f"there are at most {SCHEDULES_MAX} schedules")
+    skipped = 0
+    kept_ms = kept_slot(apply.connection, name) if apply.version >= KEPT_SLOTS_SINCE else None
+    # The proposed slot is the first after now, so it passes one that waits for its jitter.
+    if known is not None and kept_ms is not None and (slot_ms is None or kept_ms < slot_ms):
+        if has_same_timing(known.definition, definition):
+            slot_ms, due_ms, local_ms = kept_ms, known.due_ms, known.shown_ms
+        elif kept_ms <= apply.wall_ms:
+            skipped = 1
+            _warn_of_skipped(apply, name, skipped, kept_ms, slot_ms)
     if known is not None and known.is_paused:
-        slot_ms = due_ms = local_ms = None
+        due_ms = local_ms = None
+        if apply.version < KEPT_SLOTS_SINCE:
+            slot_ms = None
     execute(
         "INSERT INTO schedules VALUES(?, ?, ?, ?, ?, ?, 0, 0, 0, 0, NULL, NULL)"
         " ON CONFLICT DO UPDATE"
-        " SET definition = excluded.definition, actor = excluded.actor, fired = 0, skipped = 0,"
+        " SET definition = excluded.definition, actor = excluded.actor, fired = 0, skipped = ?,"
         " failures = 0, error = NULL, slot_ms = excluded.slot_ms, due_ms = excluded.due_ms,"
         " shown_ms = excluded.shown_ms",
-        (name, packed, expand_meta(apply.meta)[0], slot_ms, due_ms, local_ms),
+        (name, packed, expand_meta(apply.meta)[0], slot_ms, due_ms, local_ms, skipped),
     )
     authors.record(apply, authors.SCHEDULE, name)
     return known is None
@@ -225,22 +256,29 @@ def pause(apply: Apply, name: Any) -> bool | Rejection:
 
 
 def restart(
-    apply: Apply, name: Any, slot_ms: Any, due_ms: Any, local_ms: Any = None, digest: Any = None
+    apply: Apply,
+    name: Any,
+    slot_ms: Any,
+    due_ms: Any,
+    local_ms: Any = None,
+    digest: Any = None,
+    skipped: Any = None,
 ) -> bool | Rejection:
-    """`schedule.restart [name, slot_ms, due_ms, shown_ms, digest]` -> whether it was paused.
+    """`schedule.restart [name, slot_ms, due_ms, shown_ms, digest, skipped]` -> was it paused.
 
-    Slots that passed during the pause are not caught up.
+    `skipped` counts the slots that became due during the pause. They are not caught up.
     """
     known = _find_or_reject(apply, name, digest)
     if isinstance(known, Rejection):
         return known
-    if not are_times(slot_ms, due_ms, local_ms):
+    if not are_times(slot_ms, due_ms, local_ms, skipped):
         return malformed("schedule.restart: expected the times of the next slot")
     if known.is_paused:
+        _warn_of_skipped(apply, name, skipped, kept_slot(apply.connection, name), slot_ms)
         apply.connection.execute(
             "UPDATE schedules SET is_paused = 0, failures = 0, slot_ms = ?, due_ms = ?,"
-            " shown_ms = ? WHERE name = ?",
-            (slot_ms, due_ms, local_ms, name),
+            " shown_ms = ?, skipped = ? WHERE name = ?",
+            (slot_ms, due_ms, local_ms, min(known.skipped + (skipped or 0), INTEGER_MAX), name),
         )
     return known.is_paused
 
@@ -256,7 +294,7 @@ def move(apply: Apply, moves: Any) -> int | Rejection:
     for name, slot_ms, *times in moves[:FIRINGS_MAX]:
         execute(
             "UPDATE schedules SET slot_ms = ?, due_ms = ?, shown_ms = ?"
-            " WHERE name = ? AND slot_ms = ?",
+            " WHERE name = ? AND slot_ms = ? AND NOT is_paused",
             (*times, name, slot_ms),
         )
         moved += apply.connection.changes()
@@ -321,6 +359,13 @@ def find(connection: apsw.Connection, name: str) -> ScheduleRow | None:
     """Return a schedule, or None."""
     found = connection.execute("SELECT * FROM schedules WHERE name = ?", (name,)).fetchone()
     return None if found is None else _schedule(found)
+
+
+def kept_slot(connection: apsw.Connection, name: str) -> int | None:
+    """Return the first slot that has neither fired nor been skipped, even during a pause."""
+    query = "SELECT slot_ms FROM schedules WHERE name = ?"
+    slot_ms: int | None = connection.execute(query, (name,)).get
+    return slot_ms
 
 
 def in_files(connection: apsw.Connection, name: Any) -> dict[str, bytes]:
@@ -413,14 +458,7 @@ def _fire(
         " last_ms = coalesce(?, last_ms), fired = fired + ?, skipped = skipped + ? WHERE name = ?",
         (next_ms, due_ms, local_ms, fires_ms, fires_ms is not None, skipped + is_piling_up, name),
     )
-    if skipped:
-        apply.warn(
-            "a schedule skipped missed runs",
-            schedule=name,
-            runs=skipped,
-            from_ms=slot_ms,
-            to_ms=fires_ms or next_ms or apply.wall_ms,
-        )
+    _warn_of_skipped(apply, name, skipped, slot_ms, fires_ms or next_ms)
     if fires_ms is None:
         return True
     revision = apply.revision
@@ -435,6 +473,14 @@ def _fire(
     elif not any(kind == "job.submit" for kind, _ in schedule.definition["effects"]):
         _record_outcome(apply, schedule, None)  # a job's outcome is counted when it ends
     return True
+
+
+def _warn_of_skipped(
+    apply: Apply, name: str, count: int | None, from_ms: int | None, to_ms: int | None
+) -> None:
+    if count:
+        period = {"from_ms": from_ms, "to_ms": to_ms or apply.wall_ms}
+        apply.warn("a schedule skipped missed runs", schedule=name, runs=count, **period)
 
 
 def _would_pile_up(connection: apsw.Connection, schedule: ScheduleRow) -> bool:
@@ -510,9 +556,9 @@ def _with_firing_headers(operation: Sequence[Any], name: str, slot_ms: int) -> S
 
 def _pause(apply: Apply, name: str) -> None:
     apply.connection.execute(
-        "UPDATE schedules SET is_paused = 1, slot_ms = NULL, due_ms = NULL, shown_ms = NULL"
-        " WHERE name = ?",
-        (name,),
+        "UPDATE schedules SET is_paused = 1, slot_ms = iif(?, slot_ms, NULL), due_ms = NULL,"
+        " shown_ms = NULL WHERE name = ?",
+        (apply.version >= KEPT_SLOTS_SINCE, name),
     )
 
 
@@ -548,4 +594,5 @@ def _decode_rows(rows: Iterable[Any]) -> list[ScheduleRow]:
 def _schedule(row: Any) -> ScheduleRow:
     stored = ScheduleRow(*row)
     definition = msgpack.unpackb(stored.definition, strict_map_key=False)
-    return stored._replace(definition=definition, is_paused=bool(stored.is_paused))
+    slot_ms = None if stored.is_paused else stored.slot_ms
+    return stored._replace(definition=definition, slot_ms=slot_ms, is_paused=bool(stored.is_paused))

@@ -187,6 +187,7 @@ def schedule_declare(
     "",
     BOUNDED,
     since=6,
+    arguments_since=(16,),
     audit="schedule.resume",
 )
 def schedule_restart(
@@ -195,8 +196,9 @@ def schedule_restart(
     due_ms: t.Due | None,
     shown_ms: t.LocalTime | None = None,
     digest: t.Digest | None = None,
+    skipped: Count | None = None,
 ) -> Changed:
-    """Resume a schedule at a given slot."""
+    """Resume a schedule at a given slot, and count the slots that its pause has skipped."""
 
 
 @Request("schedule.fire", INTERNAL, "hooks.schedules.state:fire", "", GROWS, since=6)

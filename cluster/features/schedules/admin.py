@@ -21,8 +21,8 @@ from cluster.features.vetoes.proposed_changes import RequestNotApplied, effects_
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.schedules import state as schedule_state
 from hooks.schedules.cron_syntax import step_warning
-from hooks.schedules.definitions import is_identical, with_marks
-from hooks.schedules.firing import MISSED, next_times
+from hooks.schedules.definitions import has_same_timing, is_identical, with_marks
+from hooks.schedules.firing import MISSED, next_times, resumption
 from hooks.schedules.timing import Timing, from_stored, parse, upcoming
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
 
@@ -68,7 +68,8 @@ async def add(
             False,
         ):
             return False  # it was added before its time
-        raise Malformed("the time is in the past: it would never fire")
+        if known is None or not _keeps_slot(node, known, definition):
+            raise Malformed("the time is in the past: it would never fire")
     try:
         items = list(effects_of(effects, node.machine))
     except RequestNotApplied:
@@ -84,11 +85,24 @@ async def add(
     return await node.client.submit_as(principal, "schedule.define", arguments)
 
 
+def _keeps_slot(node: Node, known: schedule_state.ScheduleRow, new: dict[str, Any]) -> bool:
+    """Return whether a changed schedule will still fire its last slot, after the jitter."""
+    return (
+        node.machine.entry_version >= schedule_state.KEPT_SLOTS_SINCE
+        and schedule_state.kept_slot(node.machine.connection, known.name) is not None
+        and has_same_timing(known.definition, new)
+    )
+
+
 async def resume(node: Node, principal: str, name: str) -> object:
     """`schedule.resume [name]` -> whether it was paused."""
+    await catch_up(node)  # another node may just have paused it
     known, now_ms = _require_schedule(node, name), _now_ms(node)
-    times = next_times(name, _stored_timing(known), now_ms)
+    kept_ms = schedule_state.kept_slot(node.machine.connection, name) if known.is_paused else None
+    skipped, times = await node.blocking(resumption, name, _stored_timing(known), kept_ms, now_ms)
     arguments = [name, *times, *_digest(node, known)]
+    if skipped:  # so there is a kept slot, and the entry version has this argument
+        arguments.append(skipped)
     return await node.client.submit_as(principal, "schedule.restart", arguments)
 
 

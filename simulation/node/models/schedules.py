@@ -79,6 +79,7 @@ class ModelSchedule:
     due_ms: int = 0  # the next slot with its jitter
     next_since_ms: int = 0  # the leader cannot have planned the next firing before this
     paused_ms: int | None = None
+    kept_ms: int | None = None  # the next slot of a paused schedule
     last_ms: int = 0
     fired: int = 0
     skipped: int = 0
@@ -96,6 +97,7 @@ class ModelSchedule:
 
     def pause(self, wall_ms: int) -> None:
         """Stop firing until the schedule is resumed."""
+        self.kept_ms = self.next_ms if self.paused_ms is None else self.kept_ms
         self.next_ms = None
         self.paused_ms = wall_ms if self.paused_ms is None else self.paused_ms
 
@@ -138,6 +140,8 @@ class SchedulesModel:
         expect("the schedules", sorted(rows), sorted(self._schedules))
         for name, row in rows.items():
             _check_row(self._schedules[name], row)
+            if step.name != "schedule.fire":
+                expect(f"the skipped slots of {name}", row.skipped, self._schedules[name].skipped)
             self._schedules[name].skipped = row.skipped
         due = [each.due_ms for each in self._schedules.values() if each.next_ms is not None]
         offset_ms = correction_at(connection).offset_ms
@@ -152,10 +156,7 @@ class SchedulesModel:
             if _is_repeated(schedule.definition, step.args):
                 schedule.actor = step.actor
                 return
-            schedule.definition, schedule.fired, schedule.failures = step.args[1], 0, 0
-            schedule.actor, schedule.jitters, schedule.shows_error = step.actor, {}, False
-            if schedule.paused_ms is None:
-                _set_next(schedule, step.args[2], step.args[3], step.wall_ms)
+            _redefine(schedule, step)
         elif schedule is None:
             expect(f"{step.name} of a missing schedule", step.code, "unknown_schedule")
         elif verb == "remove":
@@ -176,8 +177,9 @@ class SchedulesModel:
         name, slot_ms, due_ms = step.args[:3]
         expect(f"whether schedule {name} was paused", step.result, schedule.paused_ms is not None)
         if schedule.paused_ms is not None:
-            if slot_ms is not None and slot_ms <= schedule.paused_ms:
+            if due_ms is not None and due_ms <= schedule.paused_ms:
                 raise Violation(f"schedule {name} resumes with a slot from before its pause")
+            _check_resumed(schedule, slot_ms, step)
             schedule.paused_ms, schedule.failures = None, 0
             _set_next(schedule, slot_ms, due_ms, step.wall_ms)
 
@@ -210,7 +212,9 @@ class SchedulesModel:
             for slot_ms, unit in units.items():
                 self._fire(schedule, slot_ms, unit, step)
             if schedule.is_used_up or schedule.paused_ms is not None:
+                following_ms = next(schedule.slots(schedule.last_ms), None)
                 schedule.next_ms = None
+                schedule.kept_ms = None if schedule.is_used_up else following_ms
             elif row.slot_ms is None and next(schedule.slots(step.wall_ms), None) is not None:
                 raise Violation(f"schedule {name} stopped, and has slots left")
             else:
@@ -261,6 +265,44 @@ def _is_repeated(definition: dict[str, Any], args: Sequence[Any]) -> bool:
     if args[5:] == [True] and "every_ms" in old.get("timing", ()):
         new["timing"] = {**new["timing"], "from_ms": old["timing"].get("from_ms")}
     return old == new and len(args) > 5  # only version 10 has the sixth argument
+
+
+def _redefine(schedule: ModelSchedule, step: AppliedStep) -> None:
+    """Start over with a new definition. An unchanged timing keeps the slot that has come."""
+    definition, slot_ms, due_ms = step.args[1:4]
+    is_paused = schedule.paused_ms is not None
+    kept_ms = schedule.kept_ms if is_paused else schedule.next_ms
+    old, new = schedule.definition.get("timing", {}), definition["timing"]
+    schedule.skipped = 0
+    if kept_ms is not None:
+        late_ms = step.wall_ms - kept_ms
+        is_waiting = late_ms >= 0 and (not is_paused or late_ms <= old.get("jitter_ms", -1))
+        if is_waiting and step.args[5:] == [True] and {**new, "from_ms": old.get("from_ms")} == old:
+            definition = {**definition, "timing": old}
+        if slot_ms is None or kept_ms < slot_ms:
+            if definition["timing"] == old:
+                slot_ms, due_ms = kept_ms, schedule.due_ms
+            else:
+                schedule.skipped = int(late_ms >= 0)
+    schedule.definition, schedule.fired, schedule.failures = definition, 0, 0
+    schedule.actor, schedule.jitters, schedule.shows_error = step.actor, {}, False
+    if is_paused:
+        schedule.kept_ms = slot_ms
+    else:
+        _set_next(schedule, slot_ms, due_ms, step.wall_ms)
+
+
+def _check_resumed(schedule: ModelSchedule, slot_ms: int | None, step: AppliedStep) -> None:
+    """Check that a resumed schedule counts each slot that it passes."""
+    skipped = step.args[5] if len(step.args) > 5 else 0
+    schedule.skipped += skipped
+    if schedule.kept_ms is not None and slot_ms is not None:
+        passed = takewhile(lambda each: each < slot_ms, schedule.slots(schedule.kept_ms - 1))
+        expect(
+            f"the slots that the pause of {schedule.name} has skipped",
+            min(skipped, MISSED_MAX),
+            len(list(islice(passed, MISSED_MAX))),
+        )
 
 
 def _check_policy(

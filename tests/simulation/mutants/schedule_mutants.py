@@ -68,7 +68,7 @@ SCHEDULE_MUTANTS = [
     Mutant(
         edit("a_change_ends_a_pause", schedule_state.store,
              "known is not None and known.is_paused", "False"),
-        "shows: .*slot_ms", pinned=SCHEDULES,
+        "shows: .*due_ms", pinned=SCHEDULES,
     ),
     Mutant(
         edit("a_pause_comes_one_failure_late", schedule_state._record_outcome,

@@ -206,7 +206,8 @@ class SchedulesClient(RoundsClient[Schedules]):
             found["missed"] = options["missed"]  # spelling out the default changes nothing
         expect(f"the options of {name}", found, options)
         expect(f"the timing of {name}", {key: stored["timing"].get(key) for key in when}, when)
-        if "every_ms" in when and stored != previous:
+        # A slot that has come keeps its interval.
+        if "every_ms" in when and stored["timing"] != (previous or {}).get("timing"):
             from_ms = stored["timing"].get("from_ms", 0)
             if not before_ms <= from_ms <= self._latest_now_ms():
                 raise Violation(f"schedule {name} counts from {from_ms}, not from its addition")

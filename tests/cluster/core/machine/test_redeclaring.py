@@ -78,7 +78,7 @@ def test_declaring_again_changes_nothing(version: int, changed: set[str]) -> Non
         ({"from_ms": 2}, {}, True, True),
         ({"from_ms": 2}, {}, False, False),
         ({"every_ms": 2_000}, {}, True, False),
-        ({}, {"times": 3}, True, False),
+        ({}, {"times": 3}, True, True),  # the slot has come, so only the counters restart
     ],
 )
 def test_only_a_different_schedule_starts_over(
