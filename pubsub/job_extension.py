@@ -47,6 +47,9 @@ class JobExtension:
         """Ask a job to end itself."""
         return CancelRequest.UNSUPPORTED
 
+    def cancel_orphans(self, job_id: int) -> None:
+        """Cancel the work that a job has started, and that its cancellation does not reach."""
+
     def has_begun(self, job_id: int) -> bool:
         """Check whether a job has done work in attempts that did not count."""
         return False

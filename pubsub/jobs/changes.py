@@ -110,8 +110,10 @@ def next_due(connection: apsw.Connection) -> int | None:
     return min((due_ms for due_ms in times if due_ms is not None), default=None)
 
 
-def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
-    """Apply `job.cancel [queue, ids, grace_ms]`, and return how many jobs were cancelled.
+def cancel(
+    apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None, children: Any = None
+) -> Any:
+    """Apply `job.cancel [queue, ids, grace_ms, children]`, and return how many jobs were cancelled.
 
     The worker of a running job is asked to stop, and its outcome is ignored after the grace period.
     """
@@ -121,6 +123,8 @@ def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
     running: dict[Queue, set[int]] = {}
 
     def action(current_queue: Queue, job: JobRow) -> bool:
+        if children:
+            apply.jobs.cancel_orphans(job.id)
         if grace_ms != 0:
             request = _request_cancel(apply, job)
             if request is not CancelRequest.UNSUPPORTED:

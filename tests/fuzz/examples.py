@@ -182,6 +182,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "job.submit": JOB,
     "job.cancel": ["mail", [Id.WAITING], 10],
     "job.retry": ["mail", [Id.WAITING]],
+    "job.preview": ["mail", [Id.WAITING]],
     "job.change": ["mail", [Id.WAITING], {"priority": "low", "delay_ms": HOUR_MS}],
     "job.move": ["mail", [Id.WAITING], "other"],
     "job.define": [

@@ -126,12 +126,29 @@ def job_withdraw(queues: list[str]) -> int:
     "jobs.manage queue",
     BOUNDED,
     since=7,
+    arguments_since=(16,),
     effect=True,
     wakes_fetches=True,
     also="moved jobs",
 )
-def job_cancel(queue: str, ids: list[Count], grace_ms: Count | None = None) -> int:
-    """Cancel jobs, and return how many were unfinished. `grace_ms` defaults to 30000."""
+def job_cancel(
+    queue: str, ids: list[Count], grace_ms: Count | None = None, children: bool | None = None
+) -> int:
+    """Cancel jobs, and return how many were unfinished. `grace_ms` defaults to 30000. `children`
+    also cancels the children and calls of the dead runs among them, and below them."""
+
+
+@Request(
+    "job.preview",
+    SEARCH,
+    "cluster.features.workflows.previews:preview",
+    "jobs.manage queue",
+    BOUNDED,
+    also="moved jobs",
+    redact="preview",
+)
+def job_preview(queue: str, ids: list[Count]) -> t.JobPreview:
+    """Describe what a cancellation, a retry or a deletion of up to 1,000 jobs would find."""
 
 
 @Request(

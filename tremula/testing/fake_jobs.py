@@ -221,7 +221,9 @@ class FakeJobs:
             if other.id < job.id and other.ended_ms is None and "debounce_ms" in other.options
         )
 
-    def cancel(self, queue: str, job_ids: list[int], grace_ms: int | None = None) -> int:
+    def cancel(
+        self, queue: str, job_ids: list[int], grace_ms: int | None = None, children: bool = False
+    ) -> int:
         jobs = [job for job in self._in(queue) if job.id in job_ids and job.ended_ms is None]
         if any(job.state == "running" for job in jobs):
             raise unsupported("cancelling a running job")

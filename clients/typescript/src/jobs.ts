@@ -63,9 +63,11 @@ export class JobHandle {
     await this.#transport.send("POST /queues/{queue}/runs/{run}/signals", input, options);
   }
 
-  /** Cancel it, and return whether it was unfinished. */
-  async cancel(options?: WriteOptions): Promise<boolean> {
-    const input = { path: { queue: this.queue }, body: { ids: [this.id] } };
+  /** Cancel it, and return whether it was unfinished. `children` cancels those of a dead run. */
+  async cancel(given: WriteOptions & { children?: boolean } = {}): Promise<boolean> {
+    const { children, ...options } = given;
+    const body = { ids: [this.id], ...(children ? { children } : {}) };
+    const input = { path: { queue: this.queue }, body };
     return (
       (await this.#transport.send("POST /queues/{queue}/cancel", input, options)).cancelled > 0
     );

@@ -24,6 +24,7 @@ from cluster.cli.framework.own_grants import has_action, has_grant
 from cluster.cli.framework.paging import AllResults, MaxResults, take
 from cluster.cli.framework.session import Cli, Wide
 from cluster.cli.jobs import print_attempts
+from cluster.cli.jobs.leftovers import Leftovers
 from cluster.core.access.group_permissions import need_for_name
 from cluster.core.machine.access.grants import Need
 from hooks.configuration.definition import GROUP_PREFIX, handler_of
@@ -254,12 +255,17 @@ async def _purge(
     async with cli.client() as client:
         group = await _resolve_group(client, group)
         wanted = await _select_revisions(client, group, revisions, error, superseded=superseded)
+        queue = group.removeprefix(QUEUE_PREFIX)
+        leftovers = Leftovers(client, queue)
+        if queue != group and await has_grant(client, Need("jobs.manage", queue)):
+            await leftovers.read(wanted)
         for start in range(0, len(wanted), DEAD_LETTERS_PER_REQUEST):
             batch = wanted[start : start + DEAD_LETTERS_PER_REQUEST]
             purged += await client.group(group).purge(batch)
             if every and start + DEAD_LETTERS_PER_REQUEST < len(wanted):
                 cli.out.note(f"{purged} of {len(wanted)}")
     cli.out.print_result(f"{purged} purged", {"group": group, "purged": purged})
+    leftovers.print_deletion(cli.out, leftovers.dead)
     if purged < len(wanted) and not every:
         raise Failure(f"{len(wanted) - purged} of {len(wanted)} were not found")
 

@@ -26,6 +26,7 @@ from cluster.cli.framework.paging import MaxResults
 from cluster.cli.framework.session import BreakGlass, Cli, Wide, Yes, parameter
 from cluster.cli.jobs import worker as job_worker
 from cluster.cli.jobs.exact_values import ExactJobHandle
+from cluster.cli.jobs.leftovers import Children, Leftovers
 from cluster.cli.jobs.option_flags import Command, with_job_options
 from cluster.core.machine.access.grants import Need
 from cluster.core.system.terminal import count_of
@@ -266,15 +267,32 @@ async def _cancel(
     grace_ms: Annotated[
         int | None, duration_option("--grace", help="Grace period for running jobs. Default: 30s.")
     ] = None,
+    children: Children = False,
 ) -> None:
     """Cancel jobs. Waiting jobs end at once, and running jobs after the grace period."""
     async with cli.client() as client:
         found = await _select_jobs(cli, client, queue, ids, chosen, "Cancel")
-        target = client.queue(queue)
-        done = await _change_in_batches(
-            cli, found, lambda part: target.cancel(part, grace_ms=grace_ms)
-        )
-    cli.out.print_result(f"{done} cancelled", {"queue": queue, "cancelled": done})
+        await cancel_jobs(cli, client, queue, found, grace_ms, children=children)
+
+
+async def cancel_jobs(
+    cli: Cli, client: Client, queue: str, ids: list[int], grace_ms: int | None, *, children: bool
+) -> None:
+    """Cancel jobs, and print the result with what it leaves."""
+    leftovers = Leftovers(client, queue)
+
+    async def cancel(part: list[int]) -> int:
+        await leftovers.read(part)
+        try:
+            return await client.queue(queue).cancel(part, grace_ms=grace_ms, children=children)
+        except Rejected as error:
+            if children and error.code == "malformed" and (failure := failure_of(error)):
+                failure.hint = "--children needs a cluster whose upgrade to 0.9 is confirmed."
+                raise failure from None
+            raise
+
+    done = await _change_in_batches(cli, ids, cancel)
+    leftovers.print_cancel(cli.out, done, children=children, is_forced=grace_ms == 0)
 
 
 async def _retry(
@@ -286,9 +304,15 @@ async def _retry(
     """Run jobs now: restart dead jobs, and start delayed jobs early."""
     async with cli.client() as client:
         found = await _select_jobs(cli, client, queue, ids, chosen, "Retry")
-        done = await _change_in_batches(cli, found, client.queue(queue).retry)
+        leftovers = Leftovers(client, queue)
+
+        async def retry(part: list[int]) -> int:
+            await leftovers.read(part)
+            return await client.queue(queue).retry(part)
+
+        done = await _change_in_batches(cli, found, retry)
         superseded = done < len(found) and await _has_superseded(client, queue)
-    cli.out.print_result(f"{done} ready to run", {"queue": queue, "retried": done})
+    leftovers.print_retry(cli.out, done)
     if superseded:
         cli.out.note(
             "a hook's dead job is left if its key has a newer change;"

@@ -11,6 +11,7 @@ from cluster.cli.console.output import cells_of
 from cluster.cli.console.quantities import duration_option, durations_option, show_size
 from cluster.cli.framework.session import Cli, Wide, Yes
 from cluster.cli.jobs import QueueArgument, format_options
+from cluster.cli.jobs.leftovers import Leftovers
 from cluster.core.system.terminal import count_of
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import QUEUE_OPTIONS
@@ -132,7 +133,7 @@ async def _resume(cli: Cli, queue: QueueArgument) -> None:
 
 
 async def _remove(cli: Cli, queue: QueueArgument, yes: Yes = False) -> None:
-    """Delete a queue and all its jobs."""
+    """Delete a queue and its jobs. Runs do not clean up, and their children are cancelled."""
     async with cli.client() as client:
         found = await client.queue(queue).info()
         left = found["waiting"] + found["running"] + found["dead"]
@@ -141,10 +142,13 @@ async def _remove(cli: Cli, queue: QueueArgument, yes: Yes = False) -> None:
             if not cli.out.is_interactive:
                 raise Failure(f"{queue} has {jobs}; use --yes to remove it", code=Exit.USAGE)
             typer.confirm(f"{queue} has {jobs}. Remove it?", abort=True)
+        runs, leftovers = await client.queue(queue).find(runs=True), Leftovers(client, queue)
+        await leftovers.read(runs)
         while jobs_left := await client.request("queue.remove", [queue]):
             if jobs_left // JOBS_CHANGED_MAX % 20 == 0:
                 cli.out.note(f"{count_of(jobs_left, 'job')} left")
     cli.out.print_result(f"{queue} is removed", {"queue": queue, "removed": True})
+    leftovers.print_deletion(cli.out, set(runs))
 
 
 COMMANDS = {

@@ -19,6 +19,7 @@ from cluster.cli.framework.files import PayloadFile, value_bytes
 from cluster.cli.framework.session import BreakGlass, Cli
 from cluster.cli.jobs import QueueArgument
 from cluster.cli.jobs.exact_values import ExactJobHandle, exact_content
+from cluster.cli.jobs.leftovers import Children, Leftovers
 from tremula.client import Client
 from tremula.events.calls import DECLINED
 from tremula.events.event import Event
@@ -86,12 +87,13 @@ async def _cancel(
     queue: QueueArgument,
     run: RunArgument,
     force: Annotated[bool, typer.Option("--force", help="Skip the function's cleanup.")] = False,
+    children: Children = False,
 ) -> None:
     """Cancel a run and its children. Its function runs once more, to clean up."""
     async with cli.client() as client:
         found = await _find(client, queue, run)
-        done = await client.queue(queue).cancel([found["id"]], grace_ms=0 if force else None)
-    cli.out.print_result(f"{done} cancelled", {"queue": queue, "cancelled": done})
+        grace_ms = 0 if force else None
+        await jobs.cancel_jobs(cli, client, queue, [found["id"]], grace_ms, children=children)
 
 
 async def _retry(
@@ -112,8 +114,10 @@ async def _retry(
                 f"{run} has run further steps since its failure, and a retry would not undo them:"
                 " start a new run, or pass --force to continue from the failed step anyway"
             )
+        leftovers = Leftovers(client, queue)
+        await leftovers.read([found["id"]])
         done = int(await client.job(queue, found["id"]).retry(force=force))
-    cli.out.print_result(f"{done} ready to run", {"queue": queue, "retried": done})
+    leftovers.print_retry(cli.out, done, force=force)
 
 
 async def _show(

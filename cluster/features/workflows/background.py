@@ -20,6 +20,7 @@ from cluster.features.workflows import (
     lifecycle,
     matching,
     origin_table,
+    orphans,
     released_origins,
     table,
 )
@@ -102,6 +103,9 @@ def _advance(apply: ApplyContext, task: int, run_id: int, number: int, after: in
     if task == Task.FORGET_ORIGIN:
         origin_table.forget(apply.connection, run_id)
         return 0
+    if task == Task.CANCEL_ORPHANS:
+        orphans.cancel_next(apply, run_id, number, after)
+        return 1
     child = apply.execute(
         "SELECT id, state FROM workflow_children WHERE run = ? AND number = ? AND id > ?"
         " ORDER BY id LIMIT 1",

@@ -19,6 +19,7 @@ from cluster.features.workflows import (
     journal,
     operations,
     origins,
+    orphans,
     retries,
     table,
 )
@@ -106,6 +107,10 @@ class Runs(JobExtension):
         journal.start_task(self._apply, Task.INTERRUPT, job_id)
         self._apply.wake_job_waiters(job_id)
         return CancelRequest.NEW
+
+    def cancel_orphans(self, job_id: int) -> None:
+        """Cancel the children and calls of a dead run, and those of dead runs below any run."""
+        orphans.start_cancelling(self._apply, job_id)
 
     def has_begun(self, job_id: int) -> bool:
         """Check whether a worker has begun this job as a run."""

@@ -146,8 +146,18 @@ def _children(children: list[Row], request: Redacting) -> list[Row]:
     return [{**child, "result": None, "error": REDACTED} for child in children]
 
 
+def _preview(preview: Row, request: Redacting) -> Row:
+    """Hide the queue and the name of the orphans in unreadable queues."""
+    hidden = {"queue": REDACTED, "name": REDACTED}
+    jobs = [
+        job if request.allows([Need("jobs.read", job["queue"])]) else {**job, **hidden}
+        for job in preview["continuing"]["jobs"]
+    ]
+    return {**preview, "continuing": {**preview["continuing"], "jobs": jobs}}
+
+
 RULES: Final = AccessRules(
     needs={"sources": _wait, "children": _spawn, "run.call()": _call, "run": _run},
-    redactions={"timeline": _timeline, "children": _children},
+    redactions={"timeline": _timeline, "children": _children, "preview": _preview},
     job_origins={"workflows": _needs_for_origin},
 )

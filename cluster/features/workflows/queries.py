@@ -66,7 +66,6 @@ def timeline(
         (len(QUEUE_PREFIX) + 1, job.id),
     ).get or (None, None)
     rule = cleanups.rule_of(connection, job.id)
-    is_compensated = bool(run.has_died) and retries.is_compensated(connection, run)
     query = "SELECT name, count(*) FROM workflow_signals WHERE run = ? GROUP BY name"
     return {
         "queue": queue,
@@ -83,7 +82,7 @@ def timeline(
         "run_id": run_id_of(job.name, job.id, job.unique_key),
         "status": status,
         "deadline_ms": deadline_ms,
-        "is_compensated": is_compensated or rule.needs_force,
+        "is_compensated": retries.needs_force(connection, run),
         "retry_after_cleanup": rule.retry_after_cleanup,
         "waiting": [number for (number,) in waiting],
         "is_redacted": False,

@@ -110,6 +110,12 @@ def _mark_all(apply: ApplyContext, run_id: int, fatal: Fatal) -> None:
     apply.execute(statement, (fatal, run_id))
 
 
+def needs_force(connection: apsw.Connection, run: RunRow) -> bool:
+    """Check whether only a forced retry continues a run."""
+    has_compensated = bool(run.has_died) and is_compensated(connection, run)
+    return has_compensated or cleanups.rule_of(connection, run.id).needs_force
+
+
 def is_compensated(connection: apsw.Connection, run: RunRow) -> bool:
     """Check whether a dead run has reacted to its fatal failure with further steps."""
     last = connection.execute(

@@ -55,6 +55,7 @@ class Task(IntEnum):
     PURGE = 4  # the entries below this number
     TRACE_ORIGINS = 5  # of the jobs up to this id, which precede entry version 12
     FORGET_ORIGIN = 6
+    CANCEL_ORPHANS = 7  # below the entries from this number on (orphans.py)
 
 
 EVERYTHING: Final = 2**62  # above the number of any entry

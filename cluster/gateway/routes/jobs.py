@@ -1,12 +1,18 @@
-"""Routes that list jobs, with the filters of `cluster job list`, and wait for them."""
+"""Routes that list jobs, with the filters of `cluster job list`, change them and wait for them."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 from starlette.responses import Response
 
 from cluster.core.api.validation import fields_of
-from cluster.gateway.requests.arguments import parse_text, scalar_type
+from cluster.gateway.requests.arguments import arguments_of, parse_text, scalar_type
 from cluster.gateway.requests.route_call import RouteCall, json_response
+from tremula.errors import Overloaded, UnknownRequest
+from tremula.jobs.previews import explain_cancel, explain_retry
 from tremula.requests.types.jobs import JobFilter
 
 
@@ -31,6 +37,33 @@ async def outcome(call: RouteCall) -> Response:
     """`GET /queues/QUEUE/jobs/ID/outcome?wait=30`."""
     found = await call.poll("job.wait", call.path["queue"], call.number("id"))
     return json_response({"outcome": found})
+
+
+async def cancel(call: RouteCall) -> Response:
+    """`POST /queues/QUEUE/cancel`: `{"ids": [5, 8]}`."""
+    if not call.fields.get("children"):
+        call.fields.pop("children", None)  # a cluster before entry version 16 would refuse it
+    explain = partial(explain_cancel, children="children" in call.fields)
+    return await _change(call, "job.cancel", "cancelled", explain)
+
+
+async def retry(call: RouteCall) -> Response:
+    """`POST /queues/QUEUE/retry`: `{"ids": [5, 8]}`."""
+    explain = partial(explain_retry, force=bool(call.fields.get("force")))
+    return await _change(call, "job.retry", "retried", explain)
+
+
+async def _change(
+    call: RouteCall, name: str, counted: str, explain: Callable[[Any], dict[str, Any]]
+) -> Response:
+    """Change jobs, and return their number with the fields that say what is left."""
+    arguments = await call.decode(arguments_of, name, call.fields, call.path)
+    try:
+        fields = explain(await call.send_request("job.preview", *arguments[:2]))
+    except (UnknownRequest, Overloaded):  # a node of 0.8 or a busy one must not prevent the change
+        fields = {}
+    count = await call.send_request(name, *arguments)
+    return json_response({counted: count, **await call.keep_for_retries(fields)})
 
 
 def _selection(call: RouteCall) -> tuple[str | None, dict[str, object]]:

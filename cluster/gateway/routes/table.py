@@ -34,7 +34,15 @@ from cluster.gateway.routes import (
     workers,
     workflows,
 )
-from cluster.gateway.schemas.jobs import JobSubmission, QueueDefinition, RunStart
+from cluster.gateway.schemas.jobs import (
+    JobCancellation,
+    JobRetry,
+    JobsCancelled,
+    JobsRetried,
+    JobSubmission,
+    QueueDefinition,
+    RunStart,
+)
 from tremula.limits.keys import USAGE_TIMEOUT_MS
 from tremula.requests import REQUESTS, Argument, Kind, Request
 from tremula.requests.types.jobs import Queue
@@ -363,10 +371,12 @@ ROUTES: Final = (
           '-d \'{"name": "approve", "value": true}\' $api/queues/mail/runs/JOB/signals',
           request_name="workflow.signal", body=t.Signal, response_type=t.Signalled,
           errors="404 409"),
-    Route("POST", "/queues/{queue}/cancel", "job.cancel",
-          '-d \'{"ids": [JOB]}\' $api/queues/mail/cancel', result="cancelled", errors="404"),
-    Route("POST", "/queues/{queue}/retry", "job.retry",
-          '-d \'{"ids": [JOB]}\' $api/queues/mail/retry', result="retried", errors="404 409"),
+    Route("POST", "/queues/{queue}/cancel", jobs.cancel,
+          '-d \'{"ids": [JOB]}\' $api/queues/mail/cancel', request_name="job.cancel",
+          body=JobCancellation, response_type=JobsCancelled, errors="404"),
+    Route("POST", "/queues/{queue}/retry", jobs.retry,
+          '-d \'{"ids": [JOB]}\' $api/queues/mail/retry', request_name="job.retry",
+          body=JobRetry, response_type=JobsRetried, errors="404 409"),
     Route("POST", "/queues/{queue}/change", "job.change",
           '-d \'{"ids": [JOB], "options": {"priority": "high"}}\' $api/queues/mail/change',
           result="changed", errors="404"),

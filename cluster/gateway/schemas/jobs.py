@@ -1,4 +1,4 @@
-"""The bodies of the requests that define a queue, submit a job or start a run.
+"""The bodies of the requests that define a queue, submit or change jobs, or start a run.
 
 The fields for job options are generated from `tremula/jobs/declaration.py`. `_JSON_TYPES` maps an
 option's Python type to the type that it has in JSON.
@@ -13,7 +13,7 @@ from typing_extensions import TypedDict
 from cluster.gateway.schemas import Encoding, Payload
 from tremula.jobs.declaration import DECLARED, OLDEST_FIRST, type_of
 from tremula.requests.types import jobs
-from tremula.requests.types.base import Doc, Duration, Headers, closed, with_fields
+from tremula.requests.types.base import Count, Doc, Duration, Headers, closed, with_fields
 from tremula.values import units
 
 _JSON_TYPES: Final[dict[object, Any]] = {
@@ -65,3 +65,28 @@ class RunStart(_JobOptions, total=False):
     name: Required[str]
     input: Any
     id: Annotated[str, Field(min_length=1), Doc("Start only one run with this id.")]
+
+
+class JobCancellation(TypedDict, total=False):
+    ids: Required[list[Count]]
+    grace_ms: Count | None
+    children: Annotated[bool | None, Doc("Also cancel the children and calls of dead runs.")]
+
+
+class JobsCancelled(TypedDict, total=False):
+    cancelled: Required[int]
+    unchanged: jobs.IdsByState
+    continuing: jobs.Orphans
+    cancelled_children: jobs.Orphans
+
+
+class JobRetry(TypedDict, total=False):
+    ids: Required[list[Count]]
+    force: bool | None
+
+
+class JobsRetried(TypedDict, total=False):
+    retried: Required[int]
+    unchanged: jobs.IdsByState
+    needs_force: jobs.NeedsForce
+    paused_queues: list[str]

@@ -17,6 +17,8 @@ import { detailCard, inline } from "./layout.js";
 import { ago, command, duration, formatTime, number, prettyJson, stuckText } from "./text.js";
 import { NO_TIMELINE, fetchTimeline, jobLink, sendSignal, timeline } from "./timeline.js";
 
+const NAMED_MAX = 10; // children in one message
+
 /** Fetch the job that the URL selects, and its timeline. */
 export async function fetchJob(parameters, options) {
   const [job, run] = await Promise.all([
@@ -83,6 +85,9 @@ export function jobDetail(view, { job, run }, onChange) {
           () => changeJobs(RETRY, new Map([[queue, [id]]]), [id], onChange),
           "main",
         ),
+      job.state === "dead" &&
+        run.entries.some(mayContinue) &&
+        actionButton("Cancel its children …", needs, () => cancelChildren(job, onChange), "danger"),
       !isFinished && [
         isRun && actionButton("Signal …", [`jobs.submit:${queue}`], () => sendSignal(run, onChange)),
         actionButton("Cancel job …", needs, () => cancel(job, isRun, onChange), "danger"),
@@ -114,11 +119,42 @@ function cancel({ queue, id, name, state }, isRun, onChange) {
         : "Its worker is asked to stop. After the grace period its result is ignored.",
     command: () => command("job", "cancel", queue, id),
     run: async () => {
-      const { cancelled } = await request("POST", path`/queues/${queue}/cancel`, {
+      const { cancelled, continuing } = await request("POST", path`/queues/${queue}/cancel`, {
         body: { ids: [id] },
       });
       onChange();
-      return cancelled ? `${name} ${id} is cancelled.` : "It had already finished.";
+      const result = cancelled ? `${name} ${id} is cancelled.` : "It had already finished.";
+      return continuing ? `${result} Below dead runs, these continue: ${named(continuing)}.` : result;
     },
   });
+}
+
+/** A failed child may be a dead run with children of its own. */
+const mayContinue = ({ kind, state }) =>
+  (kind === "children" && state !== "completed") || (kind === "call" && state === "waiting");
+
+function cancelChildren({ queue, id, name }, onChange) {
+  openActionDialog({
+    title: `Cancel the children of ${name} ${id}`,
+    label: "Cancel the children",
+    danger: true,
+    description: "The children and calls of a dead run continue until you cancel them.",
+    command: () => command("job", "cancel", queue, id, "--children"),
+    run: async () => {
+      const result = await request("POST", path`/queues/${queue}/cancel`, {
+        body: { ids: [id], children: true },
+      });
+      onChange();
+      const stopped = result.cancelled_children;
+      return stopped ? `Cancelled: ${named(stopped)}.` : "None of them was unfinished.";
+    },
+  });
+}
+
+function named({ jobs, calls_of: callers }) {
+  const items = [
+    ...jobs.map((job) => `${job.name} ${job.id} of run ${job.parent}`),
+    ...callers.map((run) => `a call of run ${run}`),
+  ];
+  return items.slice(0, NAMED_MAX).join(", ") + (items.length > NAMED_MAX ? " and more" : "");
 }

@@ -266,6 +266,7 @@ class QueueFacade(Facade[Queue]):
     every_id = SharedIterator(Queue.every_id)
     every_job = SharedIterator(Queue.every_job)
     cancel = SharedMethod(Queue.cancel)
+    preview = SharedMethod(Queue.preview)
     retry = SharedMethod(Queue.retry)
     change = SharedMethod(Queue.change)
     move = SharedMethod(Queue.move)

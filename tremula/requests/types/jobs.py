@@ -183,6 +183,39 @@ class JobDetails(Job):
     stuck: NotRequired[Annotated[StuckReport, Doc("Also if a call or a child of a run is stuck.")]]
 
 
+class Orphan(TypedDict):
+    """An unfinished job whose parent is dead."""
+
+    id: int
+    queue: str
+    name: str
+    parent: int
+
+
+class Orphans(TypedDict):
+    """The work that continues below dead runs."""
+
+    jobs: list[Orphan]
+    calls_of: Annotated[list[int], Doc("The dead runs whose calls to hooks may still commit.")]
+    more: Annotated[bool, Doc("Whether a list was cut at 1,000 items.")]
+
+
+IdsByState = Annotated[
+    dict[str, list[int]], Doc("Job ids by their state, or by `cancelling` or `unknown`.")
+]
+NeedsForce = Annotated[list[int], Doc("The dead runs that continue only after a forced retry.")]
+
+
+class JobPreview(TypedDict):
+    """The state of some jobs, as far as it decides what a command does."""
+
+    states: IdsByState
+    runs: Annotated[list[int], Doc("The jobs that have begun as workflow runs.")]
+    needs_force: NeedsForce
+    paused_queues: list[str]
+    continuing: Orphans
+
+
 class JobOutcome(TypedDict):
     """The outcome of a finished job."""
 

@@ -123,6 +123,7 @@ async def _check_refusals(tenants: Tenants) -> None:
         (["schedule.add", "shop-reset", NEVER, own], "keys.write:vault/a"),
         (["job.show", "shop", tenants.moved_job], "jobs.read:*"),
         (["job.retry", "shop", [tenants.moved_job]], "jobs.manage:*"),
+        (["job.preview", "shop", [tenants.moved_job]], "jobs.manage:*"),
         (["job.move", "shop", [tenants.moved_job], "shop-other"], "jobs.manage:*"),
         (["job.find", "shop-events", {"error": "S3"}], "topics.read:>"),
         (["dlq.edit", "job.shop-events", event_job, b""], "topics.read:>"),

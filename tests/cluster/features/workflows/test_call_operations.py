@@ -54,7 +54,14 @@ def restart(run: Worker) -> None:
     run.do("restart", [[run.id, [["job.submit", ["q", "flow", b"", None, None, None]]]]], [])
 
 
+def cancel_as_dead(run: Worker) -> None:
+    run.settle("dead", "boom")
+    assert run.driver.do("job.cancel", "q", [run.id], None, True) == 0
+    drain(run.driver)
+
+
 ENDINGS = {
+    "cancel as dead": cancel_as_dead,
     "cancel": cancel,
     "expire": expire,
     "restart": restart,

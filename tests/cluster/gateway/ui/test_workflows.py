@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tests.cluster.features.workflows.dead_runs import dead_run
 from tests.cluster.gateway.live import LiveGateway, live_gateway
 from tests.cluster.gateway.ui.browser import Page
 from tests.cluster.gateway.ui.dashboard import MARKUP, Dashboard
@@ -227,3 +228,15 @@ def test_each_route_needs_one_grant_for_its_queue(tmp_path: Path) -> None:
         check("jobs.read:orders", 200, "GET", f"/{job}")
         assert check("jobs.read:orders", 200, "GET", f"/{job}/children/1") == []
         check("jobs.read:orders", 404, "GET", f"/{job + 1000}/children/1")
+
+
+@pytest.mark.slow
+def test_the_dashboard_cancels_the_children_of_a_dead_run(live: LiveGateway, browser: Page) -> None:
+    """It names them."""
+    job, child = dead_run(live.client.request, "dying", "pay")
+    Dashboard(browser, live.api.port).open_screen(f"jobs?queue=dying&job={job}", "its children")
+    browser.click("Cancel its children …")
+    browser.click("Cancel the children")
+    browser.wait_for(f"Cancelled: charge {child} of run {job}.")
+    until_sync(lambda: live.client.job("pay", child).info()["state"] == "cancelled")
+    assert browser.console_errors == []

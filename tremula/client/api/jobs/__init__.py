@@ -180,15 +180,19 @@ class JobHandle(Generic[Result_co]):
         grace: Duration | None = None,
         *,
         grace_ms: int | None = None,
+        children: bool = False,
         **wait: Unpack[TimeoutOptions],
     ) -> bool:
         """Cancel the job. Return False if it had already finished.
 
         A running job's worker is asked to stop, and is ignored after `grace`, such as "30s". A
-        workflow's run may clean up for as long as it needs, unless `grace` is "0s".
+        workflow's run may clean up for as long as it needs, unless `grace` is "0s". The
+        children and calls of a dead run continue, unless you pass `children=True`.
         """
-        args = [self.queue, [self.id], in_ms("grace", grace, grace_ms)]
-        return bool(await self._requesting.request("job.cancel", args, **wait))
+        queue = Queue(self._requesting, self.queue)
+        return bool(
+            await queue.cancel([self.id], grace, grace_ms=grace_ms, children=children, **wait)
+        )
 
     async def retry(self, *, force: bool = False, **wait: Unpack[TimeoutOptions]) -> bool:
         """Run a dead or delayed job now. Return False if it is neither.
@@ -292,11 +296,25 @@ class Queue:
         grace: Duration | None = None,
         *,
         grace_ms: int | None = None,
+        children: bool = False,
         **wait: Unpack[TimeoutOptions],
     ) -> int:
-        """Cancel up to a thousand jobs. Return how many had not finished."""
+        """Cancel up to a thousand jobs. Return how many had not finished.
+
+        `children` also cancels the children and calls of dead runs.
+        """
         args = [self.name, [*identities], in_ms("grace", grace, grace_ms)]
+        if children:  # nodes of release 0.8 do not know this argument
+            args.append(True)
         return int(await self._requesting.request("job.cancel", args, **wait))
+
+    async def preview(self, identities: Iterable[int], **wait: Unpack[TimeoutOptions]) -> Details:
+        """Return the `states` of up to a thousand jobs, and what is `continuing` below dead runs.
+
+        That explains why `cancel` or `retry` leaves a job as it is.
+        """
+        args = [self.name, [*identities]]
+        return dict(await self._requesting.request("job.preview", args, **wait))
 
     async def retry(self, identities: Iterable[int], **wait: Unpack[TimeoutOptions]) -> int:
         """Run up to a thousand jobs now. Return how many were affected."""
