@@ -25,7 +25,7 @@ from hooks.control.group_state import (
     may_be_skipped,
     resolve_delivery,
 )
-from hooks.control.in_flight import in_flight_state
+from hooks.control.in_flight import describe_open_breaker, in_flight_state
 from hooks.control.key_progress import describe_pass
 from hooks.control.known_handlers import (
     KnownHandler,
@@ -46,6 +46,7 @@ from hooks.control.stage import (
 from hooks.control.stage import explain as explain_stage
 from hooks.control.synthetic_events import UNREAD_BY_TEMPLATE, synthetic_delivery, synthetic_row
 from hooks.execution.service import HookService
+from hooks.replicated import long_waits
 from hooks.replicated.settings import PUBLISH_TOPICS
 from hooks.routing import Decision, RoutingVerdict
 from pubsub.lookup import EventLookup
@@ -243,7 +244,21 @@ async def _group_row(
     )
     if definition.submits_jobs and row["stage"] == Stage.DONE and row["because"] is None:
         row["because"] = f"it became a job in the queue {definition.queue}, which has its outcome"
+    if row["stage"] == Stage.ELSEWHERE:
+        row["because"] += _reported_pause(service, definition, group_state)
     return row
+
+
+def _reported_pause(
+    service: HookService, definition: HandlerDefinition, group_state: GroupEventState
+) -> str:
+    """Return a clause about the pause of the event's owner, if it has reported one."""
+    reports = long_waits.of_group(service.port.connection, group_state.group)
+    for wait in reports.get(group_state.owner or "", ()):
+        if wait.until_ms is not None:
+            left_ms = wait.until_ms - service.port.wall_ms()
+            return f"; {describe_open_breaker(definition, wait.reason, left_ms, 'that')}"
+    return ""
 
 
 def switches(handler: KnownHandler) -> HandlerFlags:

@@ -5,12 +5,16 @@
 read and not yet committed. This module does no I/O.
 """
 
+from math import ceil
+
+from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.control.long_waits import describe_limit
 from hooks.control.stage import InFlight, Stage
 from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.events.states import HandlerHold, ItemState, KeyState
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.long_waits import STALLED, is_stalled, reading_limit
+from hooks.replicated import pauses
 from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
 
@@ -27,7 +31,7 @@ _HOLD_REASONS = {
     KeyState.QUOTA: "an outcome of its key exceeds the worker's daily quota",
     KeyState.HANDOVER: "its partition has moved, and the former owner may still run its key",
     HandlerHold.RATE: "rate is used up",
-    HandlerHold.BREAKER: "the breaker is open: too many attempts in a row failed on this node",
+    HandlerHold.BREAKER: "the breaker is open: one attempt tests whether its pause can end",
 }
 
 
@@ -59,6 +63,8 @@ def in_flight_state(
     if partition is None or item is None:
         return None
     stage, because, due_ms = _stage(work, partition, item, now_ms, predecessor)
+    if item.queue.state is KeyState.RETRY and (pause := _describe_pause(work, now_ms)):
+        because = f"{because}; {pause}"
     if item.conflict is not None and item.conflict.count:
         because = f"{because}; conflicts: {item.conflict.count}, last: {item.conflict.reason}"
     return InFlight(
@@ -128,12 +134,30 @@ def _stage(
 def _describe_ready(work: HandlerWork, now_ms: int) -> str:
     """Return why a ready key is not starting."""
     if (closed := work.handler_hold(now_ms)) is not None:
-        return _HOLD_REASONS[closed]
+        return _describe_pause(work, now_ms) or _HOLD_REASONS[closed]
     if work.running >= work.definition.concurrency:
         return f"{work.running} attempts are running, which is the limit (concurrency)"
     if work.awaits_checkpoint:
         return "it waits for its turn: the outcomes of other events must be committed first"
     return "it waits for its turn"
+
+
+def _describe_pause(work: HandlerWork, now_ms: int) -> str | None:
+    """Return the cause and the end of the breaker's pause, if there is one."""
+    shaping = work.scheduler.shaping
+    if shaping is None or (pause := shaping.pause(now_ms)) is None:
+        return None
+    cause, until_ms = pause
+    return describe_open_breaker(work.definition, cause, until_ms - now_ms, "this")
+
+
+def describe_open_breaker(
+    definition: HandlerDefinition, cause: str, left_ms: int, which_node: str
+) -> str:
+    """Describe a pause on "this" node or on "that" one."""
+    text = pauses.describe_cause(cause, is_webhook=definition.type is HandlerType.WEBHOOK)
+    left_s = max(0, ceil(left_ms / 1000))
+    return f"the breaker is open: {text} on {which_node} node; the pause ends in {left_s} s"
 
 
 def _describe_running(work: HandlerWork, partition: PartitionWork, item: Item) -> str:

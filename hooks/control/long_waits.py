@@ -60,10 +60,12 @@ def listing(service: HookService, name: str, groups: Iterable[str]) -> list[dict
         (wait.revision or INTEGER_MAX, member, wait)
         for member, waits in reports.items()
         for wait in waits
+        if wait.until_ms is None
     )
     rows: dict[str, dict[str, Any]] = {}
     for _, member, wait in oldest_first:
-        first = {**wait._asdict(), "keys": 0, "node": member.rpartition("/")[0]}
+        node = member.rpartition("/")[0]
+        first = {"reason": wait.reason, "keys": 0, "revision": wait.revision, "node": node}
         rows.setdefault(wait.reason, first)["keys"] += wait.keys
     return [{**row, "message": _message(**row)} for row in rows.values()]
 

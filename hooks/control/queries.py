@@ -16,13 +16,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from hooks.configuration.definition import handler_of
+from hooks.configuration.definition import HandlerType, handler_of
 from hooks.configuration.python_settings import PythonSettings
 from hooks.control import key_progress, long_waits
 from hooks.control.counts import Counts, job_queue_of, stored_counts
 from hooks.control.known_handlers import KnownHandler, KnownHandlers, find_handler, unknown_handler
 from hooks.execution.service import HookService
-from hooks.replicated import hazards, registrations, settings
+from hooks.replicated import hazards, pauses, registrations, settings
 from hooks.replicated.long_waits import waiting_groups
 from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
 from hooks.webhooks import state as webhook_state
@@ -237,6 +237,10 @@ def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[
     job_queue = job_queue_of(connection, handler.name) if definition.queue else None
     seen = hazards.listing(connection, handler.name, service.port.wall_ms())
     waits = long_waits.listing(service, handler.name, handler.groups_in_use) if members else []
+    is_webhook = definition.type is HandlerType.WEBHOOK
+    pause = pauses.describe(
+        connection, handler.groups_in_use if members else (), is_webhook=is_webhook
+    )
     of_workers: dict[str, Any] = {}
     if (hook := handler.worker_hook) is not None:
         of_workers = {"owner": hook.owner, "workers": members, "key_prefixes": [*hook.key_prefixes]}
@@ -272,6 +276,7 @@ def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[
         "problem": "; ".join(_problems(service, handler, described)) or None,
         **({"hazards": seen} if seen else {}),
         **({"long_waits": waits} if waits else {}),
+        **pause,
         **of_workers,
         **({"job_queue": job_queue} if job_queue else {}),
     }

@@ -16,6 +16,7 @@ from tremula.values.rejection import Rejection
 
 OPERATION: Final = "hook.long_waits"
 SINCE: Final = 15  # entry version
+PAUSES_SINCE: Final = 16  # entry version
 GROUPS_MAX: Final = 256  # in one operation
 
 SCHEMA: Final = """
@@ -37,12 +38,20 @@ class Wait(NamedTuple):
     reason: str
     keys: int
     revision: int | None  # of the oldest event
+    until_ms: int | None = None  # only of a pause, whose cause is the reason (see `pauses`)
+
+    def to_wire(self) -> list[Any]:
+        """Omit an unset `until_ms`, which entry version 15 does not know."""
+        return [*self] if self.until_ms is not None else [*self[:-1]]
 
 
 def record(apply: Apply, member: Any, reports: Any) -> Rejection | None:
     """Replace a member's reports for some groups, and delete those of former members."""
     is_map = isinstance(reports, dict) and len(reports) <= GROUPS_MAX
-    if not (isinstance(member, str) and is_map and all(map(_is_report, reports.items()))):
+    is_valid = is_map and all(
+        _is_report(group, waits, apply.version) for group, waits in reports.items()
+    )
+    if not (isinstance(member, str) and is_valid):
         return malformed("expected a member, and a list of [reason, keys, revision] for each group")
     apply.connection.executemany(
         "REPLACE INTO long_waits SELECT ?, id, ? FROM consumer_groups WHERE name = ?",
@@ -56,13 +65,25 @@ def record(apply: Apply, member: Any, reports: Any) -> Rejection | None:
     return None
 
 
-def _is_report(report: tuple[Any, Any]) -> bool:
-    group, waits = report
-    return isinstance(group, str) and isinstance(waits, list) and all(map(_is_wait, waits))
+def clear(apply: Apply, groups: Iterable[str]) -> None:
+    """Delete the reports that a command has outdated. Members repeat what is still true."""
+    if apply.version < PAUSES_SINCE:
+        return
+    apply.connection.executemany(
+        "DELETE FROM long_waits WHERE group_id = (SELECT id FROM consumer_groups WHERE name = ?)",
+        [(group,) for group in groups],
+    )
 
 
-def _is_wait(wait: Any) -> bool:
+def _is_report(group: Any, waits: Any, version: int) -> bool:
+    is_list = isinstance(group, str) and isinstance(waits, list)
+    return is_list and all(_is_wait(wait, version) for wait in waits)
+
+
+def _is_wait(wait: Any, version: int) -> bool:
     match wait:
+        case [str(), 0, None, until_ms]:
+            return version >= PAUSES_SINCE and is_count(until_ms)
         case [str(), keys, revision]:
             return is_count(keys) and (revision is None or is_count(revision))
     return False

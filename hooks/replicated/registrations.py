@@ -44,6 +44,13 @@ CREATE INDEX IF NOT EXISTS hook_nodes_by_name ON hook_nodes(name, node);
 CREATE TABLE IF NOT EXISTS hook_members(
     node TEXT PRIMARY KEY            -- a node that has registered its handlers, even if it has none
 ) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS hook_enablings(
+    name TEXT PRIMARY KEY,           -- a handler that was disabled and enabled again
+    revision INTEGER NOT NULL        -- at which that last happened (see pauses.py)
+) STRICT, WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS hook_deleted AFTER DELETE ON hooks BEGIN
+    DELETE FROM hook_enablings WHERE name = old.name;
+END;
 """
 
 FORGOTTEN_SINCE: Final = 4

@@ -12,7 +12,15 @@ from typing import Any, Final
 
 from hooks.configuration.definition import group_name, handler_of
 from hooks.limits import REASON_BYTES_MAX
-from hooks.replicated import abandoned, deploys, handler_groups, hazards, key_outcomes, worker_hooks
+from hooks.replicated import (
+    abandoned,
+    deploys,
+    handler_groups,
+    hazards,
+    key_outcomes,
+    pauses,
+    worker_hooks,
+)
 from hooks.replicated.registrations import StoredHandler, concerns_residents, find, record_change
 from pubsub import groups
 from pubsub.apply import Apply
@@ -32,8 +40,8 @@ Do not reword it: redaction recognises stored reasons by it.
 def enable(apply: Apply, handler: Any, start: Any = None) -> bool | Rejection:
     """Resume a disabled handler at its current position, or at `start` (as in `group.seek`).
 
-    A paused group stays paused. If the handler is already enabled, return False and change nothing,
-    not even its position.
+    Its breakers close, but a paused group stays paused. If the handler is already enabled, return
+    False and change nothing, not even its position.
     """
     known = _find(apply, handler)
     if known is None:
@@ -63,6 +71,7 @@ def enable(apply: Apply, handler: Any, start: Any = None) -> bool | Rejection:
     if concerns_residents(apply.connection, handler):
         record_change(apply.connection)
     apply.emit(HOOK_ENABLED, None, (handler,), apply.meta)
+    pauses.record_enabling(apply, handler, own_groups)
     return True
 
 

@@ -44,6 +44,7 @@ from hooks.limits import (
 from hooks.replicated import (
     attempt_log,
     handler_groups,
+    long_waits,
     owners,
     registering,
     registrations,
@@ -175,6 +176,7 @@ def define(
     # Changes other than a new URL leave the author's receiver in place.
     if known is None or definition.get("url") != known.definition.get("url"):
         authors.record(apply, authors.WEBHOOK, webhook_id)
+        long_waits.clear(apply, own_groups)  # the members end the old receiver's pause
     if is_verified is Verification.PENDING:
         switches.disable(apply, webhook_id, UNVERIFIED)
     if was_resident or registrations.concerns_residents(connection, webhook_id):

@@ -85,6 +85,7 @@ TABLES = (
     "hooks",
     "hook_nodes",
     "hook_members",
+    "hook_enablings",
     "hook_renames",
     "hook_former_jobs",
     "worker_hooks",

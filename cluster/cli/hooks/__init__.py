@@ -16,6 +16,7 @@ from cluster.cli.framework.own_grants import OBSERVE, has_grant
 from cluster.cli.framework.paging import After, Limit, Search, note_next_page
 from cluster.cli.framework.session import Cli, Wide
 from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
+from cluster.cli.hooks.pauses import note_pause
 from cluster.core.system.findings import Finding
 from cluster.features.stuck.reports import lacks_worker
 from cluster.features.support.diagnosis import (
@@ -56,6 +57,7 @@ _INFO_TABLES = (
     "definition", "local", "nodes", "partitions", "dead_letters", "letters", "node_metrics",
     "defined_here", "failing_keys", "warnings", "hazards", "long_waits", "stuck_timers", "stuck",
     "enabled", "registered", "removed", "groups", "key_progress", "functions", "resync_warning",
+    "pause",
 )  # fmt: skip
 
 ALWAYS_SHOWN = ("partitions", "concurrency", "timeout_ms", "retry_count", "on_failure")
@@ -85,6 +87,7 @@ async def _list(
     for item in load_problems:
         cli.out.note(format_load_problem(item), style="yellow")
     for handler in handlers:
+        note_pause(cli.out, "hook", handler["handler"], handler)
         _note_findings(cli, result_findings(handler))
     for subject, hazards in job_hazards.items():
         _note_findings(cli, hazard_findings(subject, hazards))
@@ -139,6 +142,7 @@ async def _info(cli: Cli, name: HandlerName) -> None:
                 cli.out.table(columns, _rows(rows, columns))
         for warning in handler.get("warnings", ()):
             cli.out.note(warning, style="yellow")
+        note_pause(cli.out, "hook", name, handler)
         _note_findings(cli, result_findings(handler))
 
     cli.out.show(handler, print_text)

@@ -11,6 +11,7 @@ from cluster.cli.framework.names import HandlerName
 from cluster.cli.framework.own_grants import OBSERVE, has_grant
 from cluster.cli.framework.session import Cli, Reason
 from cluster.cli.framework.start_position import ResumeAt, parse_start
+from cluster.cli.hooks.pauses import note_pause
 from cluster.features.support.diagnosis import format_load_problem
 from tremula.client import Client
 from tremula.events.catalogue import publish_problem
@@ -20,7 +21,8 @@ async def _enable(cli: Cli, name: HandlerName, start: ResumeAt = None) -> None:
     """Enable a disabled handler on every node. A paused group stays paused."""
     position = None if start is None else parse_start(start)
     async with cli.client() as client:
-        is_paused = "paused" in (await _require_handler(client, name))["state"]
+        handler = await _require_handler(client, name)
+        is_paused = "paused" in handler["state"]
         is_new = await client.hooks.enable(name, position)
     if not is_new and start is not None:
         raise Failure(
@@ -29,6 +31,7 @@ async def _enable(cli: Cli, name: HandlerName, start: ResumeAt = None) -> None:
         )
     sentence = f"{name} is enabled" if is_new else f"{name} was already enabled"
     cli.out.print_result(sentence, {"handler": name, "changed": is_new, "paused": is_paused})
+    note_pause(cli.out, "hook", name, handler)  # only if it was enabled already
     if is_paused:
         cli.out.note(f"{name} is still paused; resume it with `cluster group resume`")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import tomllib
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -21,8 +22,11 @@ from cluster.cli.framework.paging import After, Limit, Search, note_next_page
 from cluster.cli.framework.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.framework.session import Cli, Reason, Wide
 from cluster.cli.framework.start_position import ResumeAt, parse_start
+from cluster.cli.hooks.pauses import describe_pause, note_pause
 from hooks.configuration.stored_webhook_settings import content_keys
+from tremula.client import Client
 from tremula.client.api.admin.webhook_changes import TABLES
+from tremula.errors import TremulaError
 from tremula.values.encoding import NotText, decode_secret
 from tremula.values.timestamps import quote_with_cause
 
@@ -132,6 +136,8 @@ async def _list(
         found = await client.webhooks.list(after=after, limit=limit, search=search, owner=owner)
     rows = [_row(each, wide) for each in found]
     cli.out.show_table({"webhooks": found}, COLUMNS, rows, wide=wide)
+    for each in found:
+        note_pause(cli.out, "webhook", each["webhook"], each)
     if not found and not (search or after or owner):
         cli.out.note("no webhooks; create one with `cluster webhook create URL --events PATTERN`")
     note_next_page(cli.out, found, "webhook", limit)
@@ -157,6 +163,8 @@ async def _show(cli: Cli, webhook: Webhook) -> None:
         ("created", show_time(found["created_ms"])),
         ("by", found["actor"]),
     ]
+    if found["enabled"] and (pause := found.get("pause")):
+        details.append(("paused", describe_pause(pause)))
     if found.get("abandoned"):
         details.append(("retention", "does not wait for it until it is enabled"))
     if gap := found.get("gap"):
@@ -196,6 +204,7 @@ async def _update(
             webhook, changes, url=url, events=events, owner=owner, verify=verify, replace=whole
         )
     cli.out.print_result(f"changed: {webhook}", found)
+    note_pause(cli.out, "webhook", webhook, found)
     _print_problem(cli, found)
 
 
@@ -278,6 +287,7 @@ async def _resend(
     """Send one event again."""
     async with cli.client() as client:
         found = await client.webhooks.resend(webhook, revision)
+        await _note_if_held(cli, client, webhook)
     cli.out.print_result(f"event {revision} will be resent from the {found['from']}", found)
 
 
@@ -294,6 +304,7 @@ async def _recover(
         )
     async with cli.client() as client:
         found = await client.request("webhook.recover", [webhook, since_ms])
+        await _note_if_held(cli, client, webhook)
     recovered, superseded = found["recovered"], found.get("superseded", 0)
     fields = {"webhook": webhook, "recovered": recovered, "superseded": superseded}
     cli.out.print_result(f"{recovered} events will be resent", fields)
@@ -302,6 +313,15 @@ async def _recover(
             f"{superseded} left because their keys have newer changes;"
             " `cluster webhook resend` sends one anyway"
         )
+
+
+async def _note_if_held(cli: Cli, client: Client, webhook: str) -> None:
+    """Say why the events of a committed command are not sent yet, if anything holds them."""
+    with suppress(TremulaError):  # a webhook from a file has no details
+        found = await client.webhooks.info(webhook)
+        note_pause(cli.out, "webhook", webhook, found)
+        if not found["enabled"]:
+            cli.out.note(f"{webhook} is disabled, so its events wait", style="yellow")
 
 
 async def _rotate(
@@ -331,6 +351,7 @@ async def _enable(cli: Cli, webhook: Webhook, start: ResumeAt = None) -> None:
     if was_abandoned and found["gap"]:
         cli.out.note(f"gap: {_describe_gap(found['gap'])}", style="yellow")
     cli.out.print_result(f"enabled: {webhook}", found)
+    note_pause(cli.out, "webhook", webhook, found)
 
 
 async def _disable(cli: Cli, webhook: Webhook, reason: Reason = None) -> None:

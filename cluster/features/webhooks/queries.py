@@ -10,7 +10,7 @@ import apsw
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
 from hooks.configuration.definition import group_name
-from hooks.replicated import abandoned, attempt_log, owners, registrations
+from hooks.replicated import abandoned, attempt_log, handler_groups, owners, pauses, registrations
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import StoredWebhook
 from pubsub.group_state.group_tables import load_group
@@ -76,6 +76,7 @@ def webhook_details(
     """Return the details of a webhook that are visible to any caller who may list handlers."""
     registration = registrations.find(connection, webhook.id)
     group = load_group(connection, group_name(webhook.id))
+    own_groups = handler_groups.of_handler(connection, webhook.id)
     last = attempt_log.page(connection, webhook.id, None, 1)
     return {
         "webhook": webhook.id,
@@ -92,6 +93,7 @@ def webhook_details(
         "enabled": registration is not None and bool(registration.enabled),
         "disabled_reason": None if registration is None else registration.disabled_reason,
         **abandoned.describe(connection, webhook.id),
+        **pauses.describe(connection, own_groups, is_webhook=True),
         "dead_letters": 0 if group is None else group.dead_held,
         "failures": attempt_log.count_failures(connection, webhook.id),
         "last": last[0] if last else None,

@@ -11,11 +11,16 @@ const FAILURES_COUNTED_MAX = 100; // as in hooks/replicated/attempt_log.py
 
 export const hasSucceeded = ({ status, error }) => !error && status >= 200 && status < 300;
 
+export const pauseText = ({ until_ms: untilMs, nodes, message }) =>
+  `It is paused until ${formatTime(untilMs)} on ${nodes.join(", ")}: ${message}. ` +
+  "To end that now, disable and enable it.";
+
 /** Return [label, tone, explanation]. Only a successful last delivery makes a webhook healthy. */
-export function healthOf({ enabled, is_verified: isVerified, last, url }) {
+export function healthOf({ enabled, is_verified: isVerified, last, url, pause }) {
   if (isVerified === false)
     return ["unverified", "warning", "It gets no events until it proves that it has the secret."];
   if (!enabled) return ["disabled", "warning", "It gets no events until it is enabled."];
+  if (pause) return ["paused", "warning", pauseText(pause)];
   if (!last) return ["no deliveries", "", "No delivery has finished yet."];
   if (url && last.url && last.url !== url)
     return ["no deliveries", "", "No delivery to the current URL has finished yet."];

@@ -42,7 +42,7 @@ from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
-from hooks.replicated import holdings
+from hooks.replicated import holdings, pauses
 from hooks.routing import view_warning
 from pubsub import groups
 from pubsub.consumer_groups.checkpoint import LEAVES_AFTER_SINCE
@@ -176,6 +176,8 @@ class Lanes:
         connection, group = self._port.connection, lane.placement.group
         lane.holdings = holdings.load(connection, group, self._session.member)
         lane.status_due_ms = 0
+        if lane.work.scheduler.shaping is not None:
+            lane.work.scheduler.note_enabling(pauses.enabled_at(connection, lane.name))
         owned = [*lane.holdings.assignments]
         if owned and is_paused(connection):
             owned = [each._replace(paused=True) for each in owned]

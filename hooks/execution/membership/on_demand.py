@@ -60,7 +60,6 @@ class _Opened:
 
     group_id: int
     webhook: StoredWebhook
-    has_new_url: bool = False  # if so, a pause may be that of either receiver
     activity: tuple[int, int] | None = None  # (newest revision, completed events) at the last check
     check_ms: int = 0
 
@@ -147,7 +146,6 @@ class OnDemandLanes:
         if status is None or webhook is None or status.id != opened.group_id:
             lane.is_dropped = True
         elif webhook != opened.webhook:
-            opened.has_new_url |= webhook.definition["url"] != opened.webhook.definition["url"]
             opened.webhook = webhook
             self._lanes.place(lane, self._placement(webhook))
 
@@ -176,7 +174,7 @@ class OnDemandLanes:
         self._lanes.close(lane)
         opened, shaping = self._opened.pop(lane.name), lane.work.scheduler.shaping
         breaker = shaping.breaker if shaping else None
-        if breaker and breaker.state is BreakerState.OPEN and not opened.has_new_url:
+        if breaker and breaker.state is BreakerState.OPEN:
             self._breakers[opened.group_id, opened.webhook.definition["url"]] = breaker
         self._history.note_idle(lane.name)
         self._changed[lane.placement.group] = None

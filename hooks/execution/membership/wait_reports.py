@@ -38,18 +38,33 @@ async def report_waits(
             revisions.append(port.revision)
         checked = list(lanes.by_name.values())
         for lane in checked:
+            pause = _pause_of(port, lane)
             if not lane.work.has_events:
-                lane.long_waits = []
+                lane.long_waits = pause
                 continue
             runner = runners.get(lane.definition.type)
             awaits_shutdown = runner is not None and runner.awaits_shutdown(lane.definition)
             old_revision = _old_revision(port, revisions)
-            lane.long_waits = summarize(
+            lane.long_waits = pause + summarize(
                 lane.work, port.monotonic_ms(), old_revision, awaits_shutdown=awaits_shutdown
             )
             await trio.lowlevel.checkpoint()
         if checked and port.entry_version >= long_waits.SINCE:
             await _send(port, member, checked, with_counts=number % _CHECKS_PER_REFRESH == 0)
+
+
+def _pause_of(port: ClusterPort, lane: Lane) -> list[Wait]:
+    """Return the report of a pause that outlasts the next check, if there is one."""
+    shaping, now_ms = lane.work.scheduler.shaping, port.monotonic_ms()
+    pause = None if shaping is None else shaping.pause(now_ms + CHECK_MS)
+    if pause is None or port.entry_version < long_waits.PAUSES_SINCE:
+        return []
+    cause, due_ms = pause
+    until_ms = port.wall_ms() + due_ms - now_ms
+    for known in lane.long_waits:  # the clocks drift apart, which must not cause a new report
+        if known.until_ms is not None and abs(known.until_ms - until_ms) < CHECK_MS:
+            until_ms = known.until_ms
+    return [Wait(cause, 0, None, until_ms)]
 
 
 def _old_revision(port: ClusterPort, revisions: deque[int]) -> int:
@@ -67,12 +82,12 @@ async def _send(
     for lane in lanes:
         waits, before = lane.long_waits, stored.get(lane.placement.group, [])
         if waits != before and (with_counts or _outline(waits) != _outline(before)):
-            changed[lane.placement.group] = list(map(list, waits))
+            changed[lane.placement.group] = [each.to_wire() for each in waits]
     if reports := dict(islice(changed.items(), long_waits.GROUPS_MAX)):
         with suppress(Unavailable):  # the next check finds them again
             await port.submit(long_waits.OPERATION, [member, reports])
 
 
-def _outline(waits: Sequence[Wait]) -> list[tuple[str, int]]:
-    """Return the reasons, each with the order of magnitude of its keys."""
-    return [(each.reason, len(str(each.keys))) for each in waits]
+def _outline(waits: Sequence[Wait]) -> list[tuple[str, int, int | None]]:
+    """Return the reasons, each with the order of magnitude of its keys, and its end."""
+    return [(each.reason, len(str(each.keys)), each.until_ms) for each in waits]

@@ -29,6 +29,9 @@ class Breaker:
         self.until_ms = 0  # when OPEN becomes HALF_OPEN
         self.epoch = 0  # incremented on every state change
         self.failures = 0  # consecutive failures, including those of probes
+        self.is_requested = False  # whether an attempt has requested the last pause
+        self.reset_epoch = 0  # the first epoch since the last `reset`
+        self.enabled_at: int | None = None  # see `hooks/replicated/pauses.py`
         self._probing = False
 
     def admits(self, now_ms: int) -> bool:
@@ -64,6 +67,12 @@ class Breaker:
         """Ignore a stopped attempt of `epoch`. If it was the probe, allow another probe."""
         if epoch == self.epoch:
             self._probing = False
+
+    def reset(self) -> None:
+        """End any pause and forget all failures, because an operator has dealt with their cause."""
+        self._transition(BreakerState.CLOSED)
+        self.failures = 0
+        self.reset_epoch = self.epoch
 
     def _transition(self, state: BreakerState) -> None:
         self.state = state

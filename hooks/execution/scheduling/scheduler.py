@@ -12,6 +12,7 @@ from typing import Final
 
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.webhook_settings import WebhookSettings
 from hooks.execution.events.partition import Item, KeyQueue, PartitionWork
 from hooks.execution.events.states import ACTIVE, IDLE, POLICY_WAITS, READY, HandlerHold, KeyState
 from hooks.execution.events.survivors import Survivor
@@ -58,12 +59,29 @@ class Scheduler:
 
     def set_policy(self, definition: HandlerDefinition, owned: int) -> None:
         """Switch to a new policy. `owned` is the number of partitions that this member owns."""
+        has_new_receiver = _url_of(definition) != _url_of(self.definition)
         self.definition = definition
         self.turns.concurrency = definition.concurrency
         self.shaping = shaping(definition, self._limits, self._partitions, self.shaping)
         self.set_owned(owned)
         for reason in POLICY_WAITS:
             self.release(reason)
+        if has_new_receiver:
+            self._end_pause()
+
+    def note_enabling(self, revision: int) -> None:
+        """End a pause if the handler was enabled since the last call (see `pauses`)."""
+        if self.shaping is not None and (breaker := self.shaping.breaker) is not None:
+            if breaker.enabled_at not in (None, revision):
+                self._end_pause()
+            breaker.enabled_at = revision
+
+    def _end_pause(self) -> None:
+        """Close the breaker, and retry the failed events, which may wait for `Retry-After` too."""
+        if self.shaping is not None and self.shaping.breaker is not None:
+            self.shaping.breaker.reset()
+        self.outage.failures = 0
+        self.release(KeyState.RETRY)
 
     def set_owned(self, partitions: int) -> None:
         """Set the number of partitions that this member owns."""
@@ -422,3 +440,8 @@ class Scheduler:
         self.metrics.batches += 1
         self.metrics.batched += len(batch)
         return batch
+
+
+def _url_of(definition: HandlerDefinition) -> str | None:
+    settings = definition.settings
+    return settings.url if isinstance(settings, WebhookSettings) else None

@@ -20,6 +20,7 @@ from hooks.execution.scheduling.breaker import Breaker, BreakerState
 from hooks.execution.scheduling.coalescing import Throttle, debounced_until_ms
 from hooks.execution.scheduling.rates import KeyRate, SharedRate
 from hooks.limits import HookLimits
+from hooks.replicated import pauses
 
 _NEVER: Final = 1 << 62
 
@@ -119,13 +120,27 @@ class Shaping:
         """
         if self.breaker is None or not item.started:
             return False
-        return self.breaker.end(
+        has_opened = self.breaker.end(
             item.epoch,
             failed,
             now_ms,
             (self.definition.breaker_failures or _NEVER) if hold_handler_ms is None else 1,
             hold_handler_ms or self.definition.breaker_open_ms,
         )
+        if has_opened:
+            self.breaker.is_requested = hold_handler_ms is not None
+        return has_opened
+
+    def pause(self, now_ms: int) -> tuple[str, int] | None:
+        """Return the cause and the end of the breaker's pause, if there is one."""
+        breaker = self.breaker
+        if breaker is None or breaker.state is not BreakerState.OPEN or breaker.until_ms <= now_ms:
+            return None
+        return pauses.REQUESTED if breaker.is_requested else pauses.FAILURES, breaker.until_ms
+
+    def precedes_reset(self, item: Item) -> bool:
+        """Return whether the attempt for `item` began before the breaker was reset."""
+        return self.breaker is not None and item.epoch < self.breaker.reset_epoch
 
     def cancel(self, item: Item) -> None:
         """Record that the attempt for `item` was stopped, which is not a failure."""

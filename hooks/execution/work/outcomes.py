@@ -103,7 +103,9 @@ class Outcomes:
             planned_ms = retries.backoff.random_delay_ms(newest.attempt, random)
             if outcome.retry_in_ms is not None:
                 planned_ms = outcome.retry_in_ms
-            due_ms = now_ms + max(planned_ms, outcome.retry_after_ms or 0)
+            shaped = self._scheduler.shaping
+            is_outdated = shaped is not None and shaped.precedes_reset(newest)
+            due_ms = now_ms + max(planned_ms, 0 if is_outdated else outcome.retry_after_ms or 0)
             if due_ms < newest.deadline_ms:
                 self._retry(items, due_ms, is_probe)
                 return

@@ -10,6 +10,7 @@ from trio.testing import MockClock
 from hooks.control import explain as explanations
 from hooks.control.stage import merge
 from hooks.execution.service import HookService
+from hooks.replicated.long_waits import PAUSES_SINCE
 from tests.harness.waiting import until
 from tests.hooks.fleet import Fleet, Node, returns_immediately, running_fleet
 from tremula.events.event import Event
@@ -179,6 +180,21 @@ async def test_a_held_event_has_a_reason(
         row = (await explained(fleet, a, revision=revision))["h"]
         assert row["stage"] == "held", row
         assert reason in row["because"]
+
+
+async def test_every_node_names_a_pause(clock: MockClock) -> None:
+    """The event's owner knows its breaker, and the other node has its report."""
+    async with running_fleet() as fleet:
+        fleet.cluster.version = PAUSES_SINCE
+        fleet.add_handler("h", fails, breaker_failures=1, breaker_open_ms=60_000)
+        nodes = await fleet.start("a", "b")
+        await settle(fleet)
+        revision = fleet.cluster.put("k")
+        await trio.sleep(10)
+        for node in nodes:
+            because = (await explained(fleet, node, revision=revision))["h"]["because"]
+            assert "too many attempts in a row failed" in because
+            assert "the pause ends in" in because
 
 
 async def test_only_the_partition_owner_knows_the_stage(clock: MockClock) -> None:

@@ -38,6 +38,18 @@ class LongWait(TypedDict):
     message: str
 
 
+class Pause(TypedDict):
+    """The pause of a circuit breaker. If several nodes have one, that which ends last."""
+
+    cause: Annotated[
+        Literal["requested", "failures"],
+        Doc("Requested as by `Retry-After`, or after `breaker_failures`."),
+    ]
+    until_ms: Annotated[int, Doc("When one attempt tests whether the handler can continue.")]
+    nodes: Annotated[list[str], Doc("The nodes that have paused it.")]
+    message: str
+
+
 class _HandlerFields(TypedDict):
     handler: str
     pattern: str
@@ -63,6 +75,7 @@ class _HandlerFields(TypedDict):
     problem: str | None
     hazards: NotRequired[list[Hazard]]
     long_waits: NotRequired[list[LongWait]]
+    pause: NotRequired[Pause]
     stalled_ms: NotRequired[Annotated[int, Doc("The wait of its oldest event, from 30 s on.")]]
     stuck_timers: NotRequired[Annotated[int, Doc("Its timers that cannot run, if there are any.")]]
     renamed_to: NotRequired[Annotated[str, Doc("The handler that has taken over its position.")]]

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal, NotRequired
 from typing_extensions import TypedDict
 
 from tremula.requests.types.base import Count, Doc, Duration, Headers, Time, closed
+from tremula.requests.types.handlers import Pause
 
 Contents = Annotated[dict[str, Any], Doc("The secrets and the body template, with their expiry.")]
 Problem = Annotated[str | None, Doc("Why the receiver is not verified.")]
@@ -161,6 +162,7 @@ class Webhook(TypedDict):
     disabled_reason: str | None
     abandoned: Annotated[bool, Doc("Disabled for so long that retention does not wait for it.")]
     gap: Gap | None
+    pause: NotRequired[Pause]
     dead_letters: int
     failures: NotRequired[Annotated[int, Doc("Failed attempts since the last success, up to 100.")]]
     last: Delivery | None

@@ -3,7 +3,7 @@
 import { openActionDialog } from "../actions.js";
 import { Problem, request, get, getIfExists, path, catchForbidden } from "../api.js";
 import { attemptTable, hasFailed } from "../attempts.js";
-import { healthBadge } from "../deliveries.js";
+import { healthBadge, pauseText } from "../deliveries.js";
 import { h } from "../dom.js";
 import { activityTiles, keyProgress } from "../handler_activity.js";
 import { card, inline, remark, spacer, titleBar } from "../layout.js";
@@ -90,6 +90,7 @@ function listBadges(handler) {
 function warningsOf(handler) {
   const { warnings = [], hazards = [], long_waits = [], resync_warning, stuck, stuck_timers } = handler;
   return [
+    handler.enabled && handler.pause && pauseText(handler.pause),
     ...warnings,
     ...hazards.map((each) => `Hazard ${each.kind} in ${each.function}: ${each.message}`),
     ...long_waits.map((each) => each.message),

@@ -192,7 +192,9 @@ def _check_retries(webhook: Webhook, attempts: list[ReceivedRequest]) -> None:
             is_ended = before.is_accepted or (_ends_attempts(webhook, before) and not may_repeat)
             if before.is_complete and is_ended:
                 raise _violation(webhook, request, f"repeats {before}, which ended the event")
-            if number == before.context.attempt + 1:
+            if number == before.context.attempt + 1 and not _may_end_pause(
+                webhook, before, request
+            ):
                 backoff_s = backoffs_s[min(number - 1, len(backoffs_s)) - 1]
                 if before.is_complete:
                     backoff_s = max(backoff_s, before.retry_after_s)
@@ -219,8 +221,17 @@ def _check_holds(webhook: Webhook, attempts: list[ReceivedRequest]) -> None:
                 continue  # attempts that were running when the breaker opened do not count
             until_s = held.ended_s + (held.retry_after_s or _breaker_open_s(webhook)) - ROUNDING_S
             for request in requests:
-                if request.sent_tick > held.ended_tick + 1 and request.sent_s < until_s:
+                is_early = request.sent_tick > held.ended_tick + 1 and request.sent_s < until_s
+                if is_early and not _may_end_pause(webhook, held, request):
                     raise _violation(webhook, request, f"ignores the hold after {held}")
+
+
+def _may_end_pause(webhook: Webhook, before: ReceivedRequest, request: ReceivedRequest) -> bool:
+    """Return whether the webhook may have got a new URL, or was enabled, between two requests."""
+    states = webhook.states_between(before.revision_range[0], request.revision_range[1])
+    versions = [webhook.versions[each.version] for each in states if each.version is not None]
+    urls = {each.settings["url"] for each in versions}
+    return len(urls) > 1 or any(new.is_enabled > old.is_enabled for old, new in pairwise(states))
 
 
 def _breaker_open_s(webhook: Webhook) -> float:
@@ -282,7 +293,8 @@ def check_breaker(receiver: Receiver, healthy_since_s: float) -> None:
     webhook = receiver.webhook
     failures, is_exact = 0, False  # consecutive; whether the breaker has the same count
     for before, request in pairwise(receiver.attempts):
-        if not before.is_complete or before.context.fencing_token != request.context.fencing_token:
+        has_moved = before.context.fencing_token != request.context.fencing_token
+        if not before.is_complete or has_moved or _may_end_pause(webhook, before, request):
             failures, is_exact = 0, False
             continue
         failures, is_exact = (0, True) if before.is_accepted else (failures + 1, is_exact)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.gateway.ui.dashboard import MARKUP, DashboardWithTokens
+from tests.cluster.gateway.ui.dashboard import MARKUP, Dashboard, DashboardWithTokens
 from tests.harness.ports import free_port_numbers
 from tests.harness.servers.receiver import responding, running_receiver
 
@@ -113,3 +113,14 @@ def test_an_owners_grants_decide_which_actions_are_enabled(guarded: DashboardWit
         dashboard.page.wait(f"document.querySelector('.detail')?.innerText.includes('{name}')")
         expected = {f"{verb} …" for verb in {*verbs, "New webhook"}}
         assert set(dashboard.enabled_actions()) == expected, definition
+
+
+@pytest.mark.slow
+def test_a_pause_is_shown_with_its_cause(dashboard: Dashboard) -> None:
+    """Both the webhook's page and that of its handler name it."""
+    with running_receiver(responding(429, Retry_After="3600")) as receiver:
+        definition = {"url": receiver.url, "pattern": "shop.>"}
+        name = dashboard.api("POST", "/webhooks", {"definition": definition}).json["webhook"]
+        dashboard.api("POST", "/topics/shop.paid", b"1")
+        for screen in (f"webhooks?webhook={name}", f"handlers?handler={name}"):
+            dashboard.open_screen(screen, "its receiver has requested a pause")

@@ -118,7 +118,7 @@ def test_a_wait_for_a_shutdown_is_named_at_once() -> None:
     read(work, (1, "k"))
     assert work.take(0)
     assert summarize(work, 0, 0, awaits_shutdown=False) == []
-    assert summarize(work, 0, 0, awaits_shutdown=True) == [("shutdown", 1, 1)]
+    assert summarize(work, 0, 0, awaits_shutdown=True) == [("shutdown", 1, 1, None)]
 
 
 @pytest.mark.slow
