@@ -90,24 +90,13 @@ def next_times(
 def resumption(
     name: str, timing: Timing, kept_ms: int | None, wall_ms: int
 ) -> tuple[int, list[int | None]]:
-    """Return how many slots became due in a pause, and the times of the first one that has not.
+    """Return how many slots count as skipped after a pause, and the times of the next one.
 
-    `kept_ms` was the next slot when the pause began. A cron schedule counts up to `MISSED_MAX`.
+    `kept_ms` had come when the pause began. The slots within a pause were meant not to fire.
     """
-    if kept_ms is None or kept_ms > wall_ms:
-        return 0, next_times(name, timing, wall_ms)
-    passed_ms = wall_ms - timing.jitter_ms  # every slot up to here is due
-    skipped, times = 0, _times(name, timing, kept_ms)
-    for _ in range(MISSED_MAX):
-        if times[0] is None or not _is_due(times, wall_ms):
-            return skipped, times
-        intervals, slot_ms = skip_intervals(timing, times[0], passed_ms)
-        skipped += intervals + 1
-        times = next_times(name, timing, slot_ms)
-    # The count is incomplete, but a slot may still wait for its jitter.
-    start = next_times(name, timing, max(passed_ms, slot_ms))
-    *_, times = _due_times(name, timing, start, wall_ms, MISSED_MAX)
-    return skipped, times
+    if kept_ms is not None and not _is_due(times := _times(name, timing, kept_ms), wall_ms):
+        return 0, times
+    return int(kept_ms is not None), next_times(name, timing, wall_ms)
 
 
 def moves(connection: apsw.Connection, after: str, wall_ms: int) -> tuple[list[list[Any]], str]:

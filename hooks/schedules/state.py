@@ -83,8 +83,8 @@ and a run or a restart carries the digest of the effects."""
 IDEMPOTENT_SINCE: Final = 10
 """From this entry version, an identical definition does not reset a schedule."""
 KEPT_SLOTS_SINCE: Final = 16
-"""From this entry version, a change or a pause keeps the next slot, or counts it as skipped. The
-row of a paused schedule then has a `slot_ms`, which only `kept_slot` returns."""
+"""From this entry version, a change or a pause keeps a slot that has come, or counts it as skipped.
+The row of a paused schedule may then have a `slot_ms`, which only `kept_slot` returns."""
 
 
 class ScheduleRow(NamedTuple):
@@ -214,9 +214,8 @@ def store(
             skipped = 1
             _warn_of_skipped(apply, name, skipped, kept_ms, slot_ms)
     if known is not None and known.is_paused:
+        slot_ms = kept_ms if slot_ms == kept_ms else None
         due_ms = local_ms = None
-        if apply.version < KEPT_SLOTS_SINCE:
-            slot_ms = None
     execute(
         "INSERT INTO schedules VALUES(?, ?, ?, ?, ?, ?, 0, 0, 0, 0, NULL, NULL)"
         " ON CONFLICT DO UPDATE"
@@ -266,7 +265,7 @@ def restart(
 ) -> bool | Rejection:
     """`schedule.restart [name, slot_ms, due_ms, shown_ms, digest, skipped]` -> was it paused.
 
-    `skipped` counts the slots that became due during the pause. They are not caught up.
+    `skipped` is 1 if the kept slot became due during the pause. No slots are caught up.
     """
     known = _find_or_reject(apply, name, digest)
     if isinstance(known, Rejection):
@@ -556,9 +555,9 @@ def _with_firing_headers(operation: Sequence[Any], name: str, slot_ms: int) -> S
 
 def _pause(apply: Apply, name: str) -> None:
     apply.connection.execute(
-        "UPDATE schedules SET is_paused = 1, slot_ms = iif(?, slot_ms, NULL), due_ms = NULL,"
-        " shown_ms = NULL WHERE name = ?",
-        (apply.version >= KEPT_SLOTS_SINCE, name),
+        "UPDATE schedules SET is_paused = 1, slot_ms = iif(? AND slot_ms <= ?, slot_ms, NULL),"
+        " due_ms = NULL, shown_ms = NULL WHERE name = ?",
+        (apply.version >= KEPT_SLOTS_SINCE, apply.wall_ms, name),
     )
 
 

@@ -198,7 +198,7 @@ def schedule_restart(
     digest: t.Digest | None = None,
     skipped: Count | None = None,
 ) -> Changed:
-    """Resume a schedule at a given slot, and count the slots that its pause has skipped."""
+    """Resume a schedule at a given slot, and count a waiting slot that its pause has skipped."""
 
 
 @Request("schedule.fire", INTERNAL, "hooks.schedules.state:fire", "", GROWS, since=6)

@@ -205,7 +205,7 @@ async def _pause(cli: Cli, name: NameArgument) -> None:
 
 
 async def _resume(cli: Cli, name: NameArgument) -> None:
-    """Resume a schedule. Runs that became due while it was paused count as skipped."""
+    """Resume a schedule at its next run time. Runs missed while it was paused are skipped."""
     async with cli.client() as client:
         was_paused = await client.schedules.resume(name)
     cli.out.print_result(

@@ -99,7 +99,7 @@ async def resume(node: Node, principal: str, name: str) -> object:
     await catch_up(node)  # another node may just have paused it
     known, now_ms = _require_schedule(node, name), _now_ms(node)
     kept_ms = schedule_state.kept_slot(node.machine.connection, name) if known.is_paused else None
-    skipped, times = await node.blocking(resumption, name, _stored_timing(known), kept_ms, now_ms)
+    skipped, times = resumption(name, _stored_timing(known), kept_ms, now_ms)
     arguments = [name, *times, *_digest(node, known)]
     if skipped:  # so there is a kept slot, and the entry version has this argument
         arguments.append(skipped)

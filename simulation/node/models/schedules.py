@@ -79,7 +79,7 @@ class ModelSchedule:
     due_ms: int = 0  # the next slot with its jitter
     next_since_ms: int = 0  # the leader cannot have planned the next firing before this
     paused_ms: int | None = None
-    kept_ms: int | None = None  # the next slot of a paused schedule
+    kept_ms: int | None = None  # a slot that had come when the schedule was paused
     last_ms: int = 0
     fired: int = 0
     skipped: int = 0
@@ -97,9 +97,14 @@ class ModelSchedule:
 
     def pause(self, wall_ms: int) -> None:
         """Stop firing until the schedule is resumed."""
-        self.kept_ms = self.next_ms if self.paused_ms is None else self.kept_ms
+        if self.paused_ms is None:
+            self.keep(self.next_ms, wall_ms)
         self.next_ms = None
         self.paused_ms = wall_ms if self.paused_ms is None else self.paused_ms
+
+    def keep(self, slot_ms: int | None, wall_ms: int) -> None:
+        """Keep the next slot during a pause, if its time has come."""
+        self.kept_ms = slot_ms if slot_ms is not None and slot_ms <= wall_ms else None
 
     def count_outcome(self, *, has_failed: bool, wall_ms: int) -> None:
         """Count consecutive failures, and pause after too many."""
@@ -214,7 +219,7 @@ class SchedulesModel:
             if schedule.is_used_up or schedule.paused_ms is not None:
                 following_ms = next(schedule.slots(schedule.last_ms), None)
                 schedule.next_ms = None
-                schedule.kept_ms = None if schedule.is_used_up else following_ms
+                schedule.keep(None if schedule.is_used_up else following_ms, step.wall_ms)
             elif row.slot_ms is None and next(schedule.slots(step.wall_ms), None) is not None:
                 raise Violation(f"schedule {name} stopped, and has slots left")
             else:
@@ -287,22 +292,17 @@ def _redefine(schedule: ModelSchedule, step: AppliedStep) -> None:
     schedule.definition, schedule.fired, schedule.failures = definition, 0, 0
     schedule.actor, schedule.jitters, schedule.shows_error = step.actor, {}, False
     if is_paused:
-        schedule.kept_ms = slot_ms
+        schedule.kept_ms = kept_ms if slot_ms == kept_ms else None
     else:
         _set_next(schedule, slot_ms, due_ms, step.wall_ms)
 
 
 def _check_resumed(schedule: ModelSchedule, slot_ms: int | None, step: AppliedStep) -> None:
-    """Check that a resumed schedule counts each slot that it passes."""
+    """Check that a resumed schedule continues with its kept slot, or counts it."""
     skipped = step.args[5] if len(step.args) > 5 else 0
     schedule.skipped += skipped
-    if schedule.kept_ms is not None and slot_ms is not None:
-        passed = takewhile(lambda each: each < slot_ms, schedule.slots(schedule.kept_ms - 1))
-        expect(
-            f"the slots that the pause of {schedule.name} has skipped",
-            min(skipped, MISSED_MAX),
-            len(list(islice(passed, MISSED_MAX))),
-        )
+    is_passed = schedule.kept_ms not in (None, slot_ms)
+    expect(f"the slots that the pause of {schedule.name} has skipped", skipped, int(is_passed))
 
 
 def _check_policy(

@@ -89,28 +89,24 @@ def test_a_pause_within_the_jitter_keeps_the_slot(source: str) -> None:
     assert daily.outcome() == (daily.slot_ms, 0)
 
 
-def test_the_slots_that_become_due_in_a_pause_count_as_skipped() -> None:
-    """The slot of the third day still waits for its jitter."""
+def test_a_waiting_slot_that_becomes_due_in_a_pause_counts_as_skipped() -> None:
+    """The slots of the next two days do not."""
     daily = Daily("api")
     daily.driver.do("schedule.pause", NAME)
     assert advance_and_fire(daily.driver, 2 * DAY_S) == 0
     daily.resume()
-    assert daily.outcome() == (daily.slot_ms + 2 * DAY_S * 1000, 2)
+    assert daily.outcome() == (None, 1)
 
 
-@pytest.mark.parametrize(
-    ("fields", "expected"),
-    [
-        ({"every_ms": 1_000}, 3 * DAY_S),
-        ({"every_ms": 1_000, "excluded": ["1970-01-02"]}, 2 * DAY_S),
-        ({"cron": "* * * * *"}, firing.MISSED_MAX),
-    ],
-)
-def test_a_long_pause_is_counted_with_bounded_work(fields: Any, expected: int) -> None:
-    """Intervals are counted exactly, and cron slots up to a limit."""
-    timing, now_ms = parse(fields), 3 * DAY_S * 1000
-    skipped, times = firing.resumption(NAME, timing, 1_000, now_ms)
-    assert (skipped, times) == (expected, firing.next_times(NAME, timing, now_ms))
+def test_a_planned_pause_counts_nothing() -> None:
+    """A count would raise the alert on skipped runs. The payload changes meanwhile."""
+    daily = Daily("api")
+    assert daily.outcome() == (daily.slot_ms, 0)
+    daily.driver.do("schedule.pause", NAME)
+    daily.define("new")
+    assert advance_and_fire(daily.driver, 2 * DAY_S) == 0
+    daily.resume()
+    assert daily.outcome() == (daily.slot_ms, 0)
 
 
 def test_a_move_that_was_planned_before_a_pause_does_not_end_it() -> None:

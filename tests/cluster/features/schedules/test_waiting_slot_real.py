@@ -1,4 +1,4 @@
-"""Commands on a real node keep a slot that waits for its jitter, and count those that they skip."""
+"""Commands on a real node keep a slot that waits for its jitter."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _effects(payload: bytes) -> list[Any]:
 
 @pytest.mark.slow
 async def test_a_slot_outlasts_a_new_payload_and_a_pause(endpoint: str) -> None:
-    """An interval and a single time wait for their jitter. Without jitter, the slots pass."""
+    """An interval and a single time wait for their jitter."""
     async with open_client(endpoint) as client:
         timings: dict[str, Any] = {
             "interval": {"every_ms": 1_000, "jitter_ms": YEAR_MS},
@@ -28,8 +28,6 @@ async def test_a_slot_outlasts_a_new_payload_and_a_pause(endpoint: str) -> None:
         for name, timing in timings.items():
             await client.request("schedule.add", [name, timing, _effects(b"old")])
         before = {name: await client.schedules.info(name) for name in timings}
-        await client.request("schedule.add", ["prompt", {"every_ms": 1_000}, _effects(b"")])
-        await client.schedules.pause("prompt")
         passed_ms = max(each["slot_ms"] for each in before.values()) + 100
         await until(lambda: time.time() * 1000 > passed_ms)
         for name, timing in timings.items():
@@ -40,7 +38,3 @@ async def test_a_slot_outlasts_a_new_payload_and_a_pause(endpoint: str) -> None:
             after = await client.schedules.info(name)
             assert (after["due_ms"], after["skipped"]) == (before[name]["due_ms"], 0)
             assert after["definition"]["effects"] == _effects(b"new")
-        await client.schedules.resume("prompt")
-        after = await client.schedules.info("prompt")
-        slots = (after["slot_ms"] - after["definition"]["timing"]["from_ms"]) // 1_000 - 1
-        assert after["skipped"] == slots - after["fired"] > 0
