@@ -26,7 +26,7 @@ Later formats add:
   takes no options from its definition, an event whose worker was lost, and a group of hooks with
   a timer, a finished call and a waiting one
 - 15: a hazard, and a run that waits for its call to that group
-- 16: a run that has a fallback, and is dead after its cleanup
+- 16: a run that has a fallback, and is dead after its cleanup, of a workflow with a former name
 """
 
 from __future__ import annotations
@@ -445,7 +445,7 @@ async def make_calling_run(client: Client) -> None:
 async def make_undone_run(client: Client) -> None:
     """Format 16: let a run swallow one exception, and die of another after its cleanup."""
 
-    @workflow("flows", retry_after_cleanup=False)
+    @workflow("flows", retry_after_cleanup=False, renamed_from="unfinished")
     async def undone(run: Run) -> None:
         try:
             raise KeyError

@@ -51,7 +51,7 @@ CLUSTER_IDS = {
     "format-13": "cd7e801615c8104e76a1c218221392ef",
     "format-14": "ccfb34f638d8ceda573b90f93fa018e6",
     "format-15": "9ba39ae852cca329abd173e0813d777f",
-    "format-16": "987e062a8f8b7474cac5068ed397aa2a",
+    "format-16": "c1844702113c56687dc23f4e354fbe8f",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -163,6 +163,7 @@ def check_runs(machine: Machine) -> None:
         ]  # fmt: skip
         query = "SELECT retry_after_cleanup, needs_force FROM workflow_cleanup_rules"
         assert execute(query).get == (0, 1)
+        assert execute("SELECT name, former_name FROM job_renames").get == ("undone", "unfinished")
     if machine.entry_version >= 15:
         assert entries.pop() == ("call", "waiting", None)  # of a second run
         query = "SELECT key, is_stopped FROM workflow_calls JOIN workflow_clean_stops s ON s.id=run"
