@@ -130,9 +130,12 @@ def review(apply: Apply, group_id: int) -> None:
 
 
 def prune(apply: Apply, queue: str) -> None:
-    """Delete the links that a queue's workers no longer declare."""
-    query = "DELETE FROM job_renames WHERE queue = ? AND NOT is_declared"
-    apply.connection.execute(query, (queue,))
+    """Delete the links that none of a queue's definitions declares."""
+    apply.connection.execute(
+        "DELETE FROM job_renames AS r WHERE queue = ? AND NOT (is_declared AND EXISTS("
+        "SELECT 1 FROM job_definitions WHERE group_id = r.group_id AND name = r.name))",
+        (queue,),
+    )
 
 
 def is_served(connection: apsw.Connection, address: Address) -> bool:

@@ -140,13 +140,14 @@ def prune(apply: ApplyContext, queue: Any) -> int | Rejection:
     if isinstance(found, Rejection):
         return found
     job_schedules.prune(apply, found.id)
-    job_renames.prune(apply, queue)
     apply.connection.execute(
         "DELETE FROM job_definitions WHERE group_id = ?1"
         " AND owner NOT IN (SELECT owner FROM job_workers WHERE group_id = ?1)",
         (found.id,),
     )
-    return apply.connection.changes()
+    deleted = apply.connection.changes()
+    job_renames.prune(apply, queue)
+    return deleted
 
 
 def _groups(queues: Iterable[str]) -> list[str]:
