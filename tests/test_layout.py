@@ -24,6 +24,7 @@ SUBJECT_FOLDERS = {
     "hooks/deploys",
     "hooks/execution/handovers",
     "simulation/derived",
+    "simulation/month",
     "simulation/mutants",
     "tremula/workflows/failures",
 }

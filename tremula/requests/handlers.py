@@ -515,7 +515,7 @@ def timer_purge(elapsed_ms: Count) -> None:
     """Delete some timers of a handler that was forgotten."""
 
 
-@Request("timers.list", SEARCH, "cluster.features.handlers.timer_states:list_timers", "timers()")
+@Request("timers.list", SEARCH, "cluster.features.stuck.timer_states:list_timers", "timers()")
 def timers_list(
     handler: str, key: str | None = None, after: AfterId | None = None, limit: Limit | None = None
 ) -> t.TimerPage:

@@ -27,9 +27,9 @@ from pubsub import retention, retention_rules
 from pubsub.consumer_groups import competing, membership, purging, replays
 from pubsub.publishing import delayed, message_ids, replies
 from tremula.errors import TremulaError
-from tremula.values.rejection import Rejection
 from tremula.limits.events import REPLAY_STEP_EVENTS_MAX, RETENTION_SLICE_BATCHES_MAX
 from tremula.requests.features import load_plugins
+from tremula.values.rejection import Rejection
 
 POLL_INTERVAL_S: Final = 0.05  # while entries are applied, unless something is due sooner
 IDLE_POLL_INTERVAL_S: Final = 0.25  # otherwise; retention and replays have no stored due time

@@ -30,8 +30,8 @@ from cluster.core.server.listings import page_size
 from cluster.core.server.reads import read_in_thread
 from cluster.features.handlers.call_outcomes import CallOutcomes
 from cluster.features.handlers.permissions import own_handlers
-from cluster.features.handlers.timer_states import TimerStates
 from cluster.features.stuck.reports import of_handler
+from cluster.features.stuck.timer_states import TimerStates
 from hooks.configuration.definition import handler_of
 from hooks.control import backtest, waiting
 from hooks.control import explain as explanations

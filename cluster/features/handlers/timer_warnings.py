@@ -15,8 +15,8 @@ from cluster.core.node.node import Node
 from cluster.core.server import Server
 from cluster.core.server.reads import read_in_thread
 from cluster.core.system.terminal import count_of
-from cluster.features.handlers.timer_states import TimerStates, outdated_owners
 from cluster.features.handlers.timers import MissedCancel, MissedCancels
+from cluster.features.stuck.timer_states import TimerStates, outdated_owners
 from hooks.configuration.definition import HandlerDefinition, group_name, handler_of
 from hooks.replicated import callable_hooks, registrations, worker_hooks
 from pubsub.group_state import timer_table

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import apsw
 
-from cluster.features.handlers.timer_states import position_of
 from cluster.features.stuck import reports
 from cluster.features.stuck.reports import Report
+from cluster.features.stuck.timer_states import position_of
 from hooks.configuration.definition import group_name, handler_of
 from hooks.replicated import callable_hooks, handler_groups, registrations
 from hooks.replicated.registrations import Registration

@@ -18,9 +18,9 @@ from cluster.core.node.plugin import NodePlugin
 from cluster.core.server.backlogs import backlog_counter, lag_of
 from cluster.core.server.reads import read_in_thread
 from cluster.core.system.findings import Finding, not_checked
-from cluster.features.handlers.timer_states import TimerStates
 from cluster.features.stuck import handlers, jobs, reports
 from cluster.features.stuck.reports import Report
+from cluster.features.stuck.timer_states import TimerStates
 from tremula.errors import Overloaded
 
 METRIC: Final = "tremula_stuck_work"

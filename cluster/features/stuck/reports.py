@@ -117,7 +117,7 @@ def _handler_cause(row: Mapping[str, Any]) -> tuple[str, str, str] | None:
         return "no_worker", "no node runs it", "cluster hook list"
     if row["state"].startswith("disabled") and row["lag"]:
         return "disabled", "it is disabled, so its events wait", f"cluster hook enable {name}"
-    if row["state"] == "paused" and row["lag"]:
+    if row["state"] == "paused" and row["lag"] and not row.get("queue"):  # a queue has its own
         remedy = f"cluster group resume hook.{name}, or after a restore: cluster backup resume"
         return "paused", "it is paused, so its events wait", remedy
     return None

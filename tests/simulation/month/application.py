@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -30,8 +30,7 @@ class Function(NamedTuple):
         return self.name if self.queue is None else f"{self.queue}/{self.name}"
 
 
-@dataclass(frozen=True)
-class Release:
+class Release(NamedTuple):
     """One version of the code."""
 
     order: Function = Function("orders", "order")
@@ -39,7 +38,7 @@ class Release:
     stock: Function = Function(None, "stock")
 
     def changed(self, kind: str, **changes: Any) -> Release:
-        return replace(self, **{kind: getattr(self, kind)._replace(**changes)})
+        return self._replace(**{kind: getattr(self, kind)._replace(**changes)})
 
 
 @dataclass

@@ -15,6 +15,7 @@ from operator import or_
 from random import Random
 from typing import Any, Final
 
+import pytest
 import trio
 
 from cluster.features.support.diagnosis import handler_findings
@@ -33,7 +34,8 @@ QUIET_DAYS: Final = 4  # at the end, in which all work must finish
 OPERATIONS: Final = (
     "rename", "move", "rename_undeclared", "move_undeclared", "remove", "roll_back",
     "rename_hook_and_forget", "disable_hook", "pause_queue", "cancel_dead_run", "retry_dead_run",
-    "purge_dead_run", "skip_call", "edit_schedule", "pause_schedule", "change_url", "toggle_webhook",
+    "purge_dead_run", "skip_call", "edit_schedule", "pause_schedule", "change_url",
+    "toggle_webhook",
 )  # fmt: skip
 # These tables are limited by counts that a month does not reach, or by time that is not skipped.
 CAPPED: Final = {
@@ -317,7 +319,7 @@ class Model:
         for order_id, handle in self._orders.items():
             job = await handle.info()
             waits = [e for e in (await handle.timeline())["entries"] if e["state"] == "waiting"]
-            is_healthy = job["ended_ms"] or [each["kind"] for each in waits] == ["children"]
+            is_healthy = job["ended_ms"] or [e["kind"] for e in waits] in (["children"], ["wait"])
             assert is_healthy, f"{order_id} is stuck, but not reported: {job['state']}, {waits}"
             assert "stuck" not in job, f"healthy work is reported: {job['stuck']}"
 
@@ -340,10 +342,8 @@ class Model:
         handle = self._orders[order_id]
         state = (await handle.info())["state"]
         assert state == "dead", f"{order_id} is {state}, and has not failed with {error}"
-        try:
+        with pytest.raises(JobFailed, match=error):
             await handle.wait()
-        except JobFailed as failure:
-            assert error in str(failure), failure
 
     async def _expect_delivery(self, accepted: int) -> None:
         await self._cluster.eventually(

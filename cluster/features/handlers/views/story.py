@@ -25,8 +25,8 @@ from cluster.core.server.caller import Caller
 from cluster.core.server.context import ReadContext
 from cluster.core.server.event_store import with_index
 from cluster.features.handlers.call_outcomes import CallOutcomes
-from cluster.features.handlers.timer_states import COLUMNS, TimerStates
 from cluster.features.handlers.views.viewer import SUBMITTED, Viewer
+from cluster.features.stuck.timer_states import COLUMNS, TimerStates
 from hooks.configuration.definition import HandlerDefinition, handler_of
 from hooks.control.explain import REGISTERED
 from hooks.control.group_state import FAILED, find_replacement
