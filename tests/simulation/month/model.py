@@ -224,14 +224,14 @@ class Model:
         name = self._release.stock.name
         await self._client.hooks.disable(name)
         remedy = await self._check_reported(self._orders[await self._order()], name)
-        assert remedy == f"cluster hook enable {name}"
+        assert remedy == f"cluster hook enable {name}", remedy
         await self._client.hooks.enable(name)
 
     async def pause_queue(self) -> None:
         """The run is stuck because its child is."""
         await self._client.queue("payments").pause()
         remedy = await self._check_reported(self._orders[await self._order()], "payments")
-        assert remedy == "cluster queue resume payments"
+        assert remedy == "cluster queue resume payments", remedy
         await self._client.queue("payments").resume()
 
     async def skip_call(self) -> None:

@@ -19,7 +19,7 @@ MUTANTS = [
         ("a_run_without_a_function_is_silent", jobs.StuckJobs._is_unwanted,
          "is_run and self._registered", "False", "rename_undeclared", "stuck, but not reported"),
         ("a_waiting_call_is_reported", handlers._missed,
-         "if all(position", "if True or all(position", "disable_hook", "passed over"),
+         "if all(position", "if True or all(position", "disable_hook", "Cancel each"),
         ("a_forgotten_hook_keeps_its_calls", switches.forget,
          "call_table.expire_all(", "print(", "remove", "has not failed with CallExpired"),
         ("a_successor_loses_inherited_calls", switches.forget,
