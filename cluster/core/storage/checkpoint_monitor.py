@@ -2,7 +2,8 @@
 
 SQLite cannot move pages out of the write-ahead file while a reader needs their older versions, so
 that file grows. It does not say who reads. The node therefore tracks its own readers, such as that
-of a backup, and counts only the time in which it had none.
+of a backup. It counts only the time in which the checkpoints made no progress, and none of those
+was open throughout.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ class CheckpointMonitor:
         self.blocked_s = 0.0  # since then, by other programs
         self.retry_at = -inf
         self._attempted_at = 0.0
+        self._moved_bytes = 0  # by the last attempt
         self._own_readers: WeakSet[VerifyingConnection] = WeakSet()
+        self._earlier_readers: WeakSet[VerifyingConnection] = WeakSet()  # at the last attempt
+        self._has_lasting_reader = False
         self._lock = threading.Lock()
 
     def add_reader(self, reader: VerifyingConnection) -> None:
@@ -49,17 +53,22 @@ class CheckpointMonitor:
             self._own_readers.add(reader)
 
     def begin_attempt(self) -> None:
-        """Forget the readers that cannot block the checkpoint that begins now."""
+        """Note whether one of the node's readers has stayed open since the last attempt."""
         with self._lock:
+            self._has_lasting_reader = not all(each.is_closed for each in self._earlier_readers)
             self._own_readers = WeakSet(each for each in self._own_readers if not each.is_closed)
 
-    def end_attempt(self, blocked_bytes: int) -> None:
-        """Record how much a checkpoint has had to leave in the write-ahead file."""
+    def end_attempt(self, total_bytes: int, moved_bytes: int) -> None:
+        """Record the size of the write-ahead file, and how far a checkpoint has moved it."""
+        blocked_bytes = total_bytes - moved_bytes
         now, was_reported = trio.current_time(), self._is_reported
         if not blocked_bytes:
             self.blocked_s = 0.0
-        elif self.blocked_attempts and not self._own_readers:
-            self.blocked_s += now - self._attempted_at
+        elif self.blocked_attempts and moved_bytes == self._moved_bytes:
+            self.blocked_s += 0 if self._has_lasting_reader else now - self._attempted_at
+        self._moved_bytes = moved_bytes
+        with self._lock:
+            self._earlier_readers = WeakSet(self._own_readers)
         self.blocked_attempts = self.blocked_attempts + 1 if blocked_bytes else 0
         self._attempted_at = now
         delay_s = max(RETRY_S_MIN, blocked_bytes / RETRY_BYTES_PER_S)

@@ -370,9 +370,8 @@ class EventIndex:
         if trio.current_time() >= self.checkpoints.retry_at:
             self._written_bytes = 0
             self.checkpoints.begin_attempt()
-            blocked_pages = await self._blocking(_checkpoint, self.path)
-            if blocked_pages is not None:
-                self.checkpoints.end_attempt(blocked_pages * PAGE_BYTES)
+            if sizes := await self._blocking(_checkpoint, self.path):
+                self.checkpoints.end_attempt(*sizes)
 
     def _has_heavy_traffic(self) -> bool:
         """Check whether so many events were written or consumed since the last poll that indexing
@@ -503,13 +502,13 @@ def _connect(path: Path, *, readonly: bool = False) -> verified_wal.VerifyingCon
     return connection
 
 
-def _checkpoint(path: Path) -> int | None:
+def _checkpoint(path: Path) -> tuple[int, int] | None:
     """Move the write-ahead file into the database so that it can be reused. Runs in a thread.
 
-    Returns the number of pages that a reader has blocked, or None if the file was locked.
+    Returns its bytes and those that were moved, or None if the file was locked.
     """
     with closing(_connect(path)) as connection, suppress(apsw.BusyError):
         pages, moved = verified_wal.checkpoint(connection)
         verified_wal.restart(connection)
-        return pages - moved
+        return pages * PAGE_BYTES, moved * PAGE_BYTES
     return None

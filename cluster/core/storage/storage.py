@@ -277,7 +277,8 @@ class Storage:
         if done is None:
             return None
         if done.wal_pages or done.applied_index is not None:  # or it could not begin
-            self.checkpoints.end_attempt((done.wal_pages - done.moved_pages) * state.PAGE_BYTES)
+            page_bytes = state.PAGE_BYTES
+            self.checkpoints.end_attempt(done.wal_pages * page_bytes, done.moved_pages * page_bytes)
         return done.applied_index
 
     async def sync_if_blocked(self) -> int | None:

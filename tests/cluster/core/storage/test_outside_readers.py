@@ -37,9 +37,9 @@ def node_of(world: World, name: str) -> Node:
     return node
 
 
-async def write(world: World, seconds: int) -> None:
+async def write(world: World, seconds: float) -> None:
     async with world.open_client(901, Random(2)) as client:
-        for number in range(3 * seconds):
+        for number in range(round(3 * seconds)):
             await client.put(f"held/{number}", b"v")
             await trio.sleep(1 / 3)
 
@@ -91,6 +91,21 @@ def test_the_reader_is_reported_until_it_ends(file: str, monkeypatch: pytest.Mon
             assert log.getvalue().count("another program blocks checkpoints") == 1
         await until(lambda: "checkpoints are no longer blocked" in log.getvalue())
         assert await reports(node) == ([], [])
+
+    Scripted(script).run()
+
+
+def test_searches_do_not_hide_the_reader() -> None:
+    """One of the node's own readers is always open."""
+
+    async def script(world: World) -> None:
+        node = node_of(world, "a")
+        with open_query(node.directory.state_path):
+            for _ in range(5 * LONG_S):
+                with closing(node.open_reader()):
+                    await write(world, 1 / 3)
+            await write(world, 1)
+            assert (await reports(node))[1] == ["state.db"]
 
     Scripted(script).run()
 
