@@ -218,7 +218,7 @@ def _with_job_defaults(
         handler,
         job_defaults=policy.defaults,
         job_schedules=policy.schedules,
-        job_former_names=policy.former_names,
+        job_former_address=policy.former_address,
     )
 
 

@@ -261,7 +261,7 @@ class HandlerDefinition:
     after_workers: tuple[str, ...] = ()  # the names in `after` that are marked as workers' hooks
     job_defaults: str = "{}"  # JSON: the default job options that its function declares
     job_schedules: str = "[]"  # JSON: the schedules that its function declares
-    job_former_names: str = "[]"  # JSON: see `Policy`
+    job_former_address: tuple[str, str] | None = None  # see `Policy`
     has_own_concurrency: bool = field(default=False, compare=False)  # not its type's default
     async_concurrency: int | None = None  # this node's limit for its queue, if that applies to it
     defined_in: str | None = field(default=None, compare=False)  # its module or file

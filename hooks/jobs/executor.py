@@ -190,5 +190,5 @@ def _policy_of(handler: HandlerDefinition) -> Policy:
         concurrency=concurrency,
         defaults=handler.job_defaults,
         schedules=handler.job_schedules,
-        former_names=handler.job_former_names,
+        former_address=handler.job_former_address,
     )

@@ -13,11 +13,12 @@ from typing import Any, Final
 from pubsub import log
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases, sleeping
-from pubsub.group_state import group_settings, handovers, inheritance, leasing_groups
+from pubsub.group_state import group_settings, handovers, inheritance, job_renames, leasing_groups
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.competing_tables import CompetingGroup
 from pubsub.group_state.group_tables import Group, unknown_group
 from tremula.groups.assignment import partition_of
+from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import COMPLETIONS_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -36,7 +37,11 @@ def pause(apply: Apply, group: Any) -> bool | Rejection:
 
 def resume(apply: Apply, group: Any) -> bool | Rejection:
     """End a pause, and return whether there was one. A held group stays stopped."""
-    return _change(apply, group, "DELETE FROM group_pauses WHERE group_id = :id")
+    was_paused = _change(apply, group, "DELETE FROM group_pauses WHERE group_id = :id")
+    is_queue = was_paused is True and group.startswith(QUEUE_PREFIX)
+    if is_queue and (found := tables.load_group(apply.connection, group)):
+        job_renames.review(apply, found.id)
+    return was_paused
 
 
 def hold(apply: Apply, group: Any) -> bool | Rejection:

@@ -67,7 +67,6 @@ TABLES_BY_GROUP: Final = (
     "job_definitions",
     "job_backfills",
     "job_schedules",
-    *job_renames.TABLES_BY_GROUP,
 )
 TIMES: Final = ("delay_ms", "at_ms", "expires_ms", "deadline_ms", "max_age_ms")
 _COLUMNS: Final = "name, owner, position, options, late_options"

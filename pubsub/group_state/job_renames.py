@@ -1,15 +1,16 @@
 """The names that a job function has had, as its workers declare with `renamed_from`.
 
-An *address* is a queue and a job name. A rename links two addresses, and has no direction: their
-jobs belong to the one for which a running worker has a function. So a rollback needs no
-declaration, and nothing moves while old and new workers both run. Unique keys and the ids of runs
-count under all linked addresses.
+An *address* is a queue and a job name. A rename links two addresses. Each has at most one former
+address and one successor, so the addresses of a function form a chain. Their jobs belong to the one
+for which a running worker has a function. So a rollback needs no declaration, and nothing moves
+while old and new workers both run. Unique keys and the ids of runs count under all of them.
 
 A change of workers starts a *scan* for the jobs that must move (pubsub/jobs/renaming.py).
 """
 
-from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
 import apsw
 
@@ -25,11 +26,10 @@ CREATE TABLE IF NOT EXISTS job_renames(
     name TEXT NOT NULL,
     former_queue TEXT NOT NULL,
     former_name TEXT NOT NULL,
-    group_id INTEGER NOT NULL,       -- of `queue`
-    is_declared INTEGER NOT NULL,    -- by the last worker that has registered `name`
-    PRIMARY KEY(queue, name, former_queue, former_name)
+    owner TEXT NOT NULL,             -- who has declared it, and so may work on both queues
+    PRIMARY KEY(queue, name)
 ) STRICT, WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS job_renames_by_former ON job_renames(former_queue, former_name);
+CREATE UNIQUE INDEX IF NOT EXISTS job_renames_by_former ON job_renames(former_queue, former_name);
 CREATE TABLE IF NOT EXISTS job_rename_scans(
     queue TEXT NOT NULL,
     name TEXT NOT NULL,
@@ -39,11 +39,17 @@ CREATE TABLE IF NOT EXISTS job_rename_scans(
     PRIMARY KEY(queue, name)
 ) STRICT, WITHOUT ROWID;
 """
-TABLES_BY_GROUP: Final = ("job_renames",)
-_LINKED: Final = """
-SELECT former_queue, former_name FROM job_renames WHERE queue = ?1 AND name = ?2
-UNION ALL SELECT queue, name FROM job_renames WHERE former_queue = ?1 AND former_name = ?2
-"""
+_FORMER: Final = (
+    "SELECT former_queue, former_name, owner FROM job_renames WHERE queue = ?1 AND name = ?2"
+)
+_NEXT: Final = (
+    "SELECT queue, name, owner FROM job_renames WHERE former_queue = ?1 AND former_name = ?2"
+)
+_EITHER: Final = f"{_FORMER} UNION ALL {_NEXT}"
+_DEFINITION: Final = (
+    "consumer_groups AS g JOIN job_definitions AS d ON d.group_id = g.id"
+    " WHERE g.name = {} AND d.name = {}"
+)
 
 
 class Address(NamedTuple):
@@ -55,21 +61,48 @@ class Address(NamedTuple):
 
 def linked(connection: apsw.Connection, queue: str, name: str) -> list[Address]:
     """Return an address and all that are linked to it, or nothing if there are none. Hot path."""
-    if not connection.execute(_LINKED, (queue, name)).fetchall():
+    if not connection.execute(_EITHER, (queue, name)).fetchall():
         return []
-    found = [Address(queue, name)]
-    for address in found:  # it grows meanwhile
-        neighbours = sorted(set(map(Address._make, connection.execute(_LINKED, address))))
-        found += [each for each in neighbours if each not in found]
-        del found[2 * JOB_FORMER_NAMES_MAX :]
-    return found
+    start = Address(queue, name)
+    later = (each for each, _ in _follow(connection, _NEXT, start))
+    return [start, *later, *former_addresses(connection, start)]
+
+
+def former_addresses(connection: apsw.Connection, address: Address) -> list[Address]:
+    """Return the earlier addresses of a function, newest first."""
+    return [each for each, _ in _follow(connection, _FORMER, address)]
+
+
+def _follow(
+    connection: apsw.Connection, query: str, address: Address
+) -> Iterator[tuple[Address, set[str]]]:
+    """Yield the addresses in one direction, each with the owners of the moves on the way."""
+    owners: set[str] = set()
+    for _ in range(JOB_FORMER_NAMES_MAX):
+        if (row := connection.execute(query, address).get) is None:
+            return
+        queue, name, owner = row
+        owners = owners if queue == address.queue else {*owners, owner}
+        address = Address(queue, name)
+        yield address, owners
 
 
 def successor(connection: apsw.Connection, address: Address) -> Address | None:
-    """Return where the jobs of an address belong, unless they stay."""
-    served = (each for each in linked(connection, *address) if is_served(connection, each))
-    found = next(served, None)
-    return None if found == address else found
+    """Return where the jobs of an address belong, unless they stay.
+
+    They leave their queue only while it is not paused, and only for a worker of the owner that has
+    declared the move. Any other may have no grant for them.
+    """
+    if owner_of(connection, address) is not None:
+        return None
+    query = "SELECT 1 FROM consumer_groups JOIN group_pauses ON group_id = id WHERE name = ?"
+    is_paused = connection.execute(query, (QUEUE_PREFIX + address.queue,)).get
+    for direction in (_NEXT, _FORMER):
+        for each, movers in _follow(connection, direction, address):
+            owner = owner_of(connection, each)
+            if owner is not None and movers <= {owner} and not (movers and is_paused):
+                return each
+    return None
 
 
 def translate_key(key: str, addresses: Iterable[Address], name: str) -> str:
@@ -80,69 +113,78 @@ def translate_key(key: str, addresses: Iterable[Address], name: str) -> str:
     return key
 
 
-def count_with(connection: apsw.Connection, queue: str, former: Mapping[str, list[Address]]) -> int:
-    """Return how many links a queue's functions would have after `declare`."""
-    query = "SELECT name, former_queue, former_name FROM job_renames WHERE queue = ?"
-    declared = ((name, *each) for name in former for each in former[name])
-    return len({*connection.execute(query, (queue,)), *declared})
+def find_conflict(
+    connection: apsw.Connection, queue: str, former: Mapping[str, Address | None]
+) -> str | None:
+    """Return why a worker's functions cannot have these former addresses, or None."""
+    claimed: set[Address] = set()
+    for name, address in former.items():
+        if address is None:
+            continue
+        text = "/".join(address)
+        if address.queue == queue and address.name in former:
+            return f"{name} is renamed from {text}, which this worker still has"
+        rivals = (each for each, _ in islice(_follow(connection, _NEXT, address), 1))
+        if address in claimed or any(
+            each != (queue, name) and owner_of(connection, each) is not None for each in rivals
+        ):
+            return f"{name} is renamed from {text}, like another function"
+        claimed.add(address)
+    return None
 
 
-def declare(apply: Apply, group_id: int, queue: str, former: Mapping[str, list[Address]]) -> None:
-    """Record the former addresses of each function that a worker has registered."""
+def declare(apply: Apply, queue: str, owner: str, former: Mapping[str, Address | None]) -> None:
+    """Record the former address, or its absence, for each function that a worker has registered."""
     if apply.version < SINCE:
         return
-    connection = apply.connection
-    connection.executemany(
-        "UPDATE job_renames SET is_declared = 0 WHERE queue = ? AND name = ?",
-        [(queue, name) for name in former],
-    )
-    connection.executemany(
-        "REPLACE INTO job_renames VALUES(?, ?, ?, ?, ?, 1)",
-        [(queue, name, *each, group_id) for name in former for each in former[name]],
-    )
-    review(apply, group_id)
+    connection, delete = apply.connection, "DELETE FROM job_renames WHERE queue = ? AND name = ?"
+    connection.executemany(delete, [(queue, name) for name in former])
+    for name, address in former.items():
+        if address is None:
+            continue
+        for each in (address, *former_addresses(connection, address)):
+            if former_addresses(connection, each)[:1] == [(queue, name)]:
+                connection.execute(delete, each)  # it returns to an earlier address: no cycle
+        statement = "REPLACE INTO job_renames VALUES(?, ?, ?, ?, ?)"
+        connection.execute(statement, (queue, name, *address, owner))
 
 
 def review(apply: Apply, group_id: int) -> None:
-    """Follow a change of a queue's workers."""
+    """Follow a change of a queue's workers, or the end of its pause."""
     connection = apply.connection
-    rows = connection.execute(
-        "SELECT queue, name, former_queue, former_name, is_declared FROM job_renames"
+    rows: list[Any] = connection.execute(
+        "SELECT queue, name FROM job_renames"
         " WHERE (SELECT substr(name, ?) FROM consumer_groups WHERE id = ?) IN (queue, former_queue)"
-        " ORDER BY 1, 2, 3, 4",
+        " ORDER BY 1, 2",
         (len(QUEUE_PREFIX) + 1, group_id),
     ).fetchall()
-    for *columns, is_declared in rows:
-        pair = Address._make(columns[:2]), Address._make(columns[2:])
-        if not is_declared and all(is_served(connection, each) for each in pair):
-            connection.execute(  # the former name belongs to another function now
-                "DELETE FROM job_renames WHERE (queue, name, former_queue, former_name)"
-                " = (?, ?, ?, ?)",
-                columns,
+    for address in dict.fromkeys(each for row in rows for each in linked(connection, *row)):
+        if successor(connection, address) is not None:
+            connection.execute(
+                "INSERT INTO job_rename_scans VALUES(?, ?, 0, NULL, 0)"
+                " ON CONFLICT DO UPDATE SET repeat_after_id = 0 WHERE after_id > 0",
+                address,
             )
-        for address in linked(connection, *pair[0]):
-            if successor(connection, address) is not None:
-                connection.execute(
-                    "INSERT INTO job_rename_scans VALUES(?, ?, 0, NULL, 0)"
-                    " ON CONFLICT DO UPDATE SET repeat_after_id = 0 WHERE after_id > 0",
-                    address,
-                )
 
 
-def prune(apply: Apply, queue: str) -> None:
-    """Delete the links that none of a queue's definitions declares."""
-    apply.connection.execute(
-        "DELETE FROM job_renames AS r WHERE queue = ? AND NOT (is_declared AND EXISTS("
-        "SELECT 1 FROM job_definitions WHERE group_id = r.group_id AND name = r.name))",
-        (queue,),
+def prune(apply: Apply) -> None:
+    """Delete the links that lead to no definition."""
+    definition = _DEFINITION.format(f"'{QUEUE_PREFIX}' || r.queue", "r.name")
+    statement = (
+        f"DELETE FROM job_renames AS r WHERE NOT EXISTS(SELECT 1 FROM {definition}) AND NOT EXISTS("
+        "SELECT 1 FROM job_renames WHERE former_queue = r.queue AND former_name = r.name)"
     )
+    for _ in range(JOB_FORMER_NAMES_MAX):
+        apply.connection.execute(statement)
+        if not apply.connection.changes():
+            break
 
 
-def is_served(connection: apsw.Connection, address: Address) -> bool:
-    """Check whether a running worker has registered a function. Others leave theirs behind."""
+def owner_of(connection: apsw.Connection, address: Address) -> str | None:
+    """Return whose running worker has registered a function. Others leave theirs behind."""
     query = (
-        "SELECT 1 FROM consumer_groups AS g JOIN job_definitions AS d ON d.group_id = g.id"
-        " WHERE g.name = ? AND d.name = ?"
+        f"SELECT owner FROM {_DEFINITION.format('?', '?')}"
         " AND owner IN (SELECT owner FROM job_workers WHERE group_id = g.id)"
     )
-    return bool(connection.execute(query, (QUEUE_PREFIX + address.queue, address.name)).get)
+    owner: str | None = connection.execute(query, (QUEUE_PREFIX + address.queue, address.name)).get
+    return owner

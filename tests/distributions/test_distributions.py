@@ -21,8 +21,9 @@ CLIENT = ROOT / "clients/python"
 IMPORT_ALL = """
 import importlib, pkgutil, tremula
 for each in pkgutil.walk_packages(tremula.__path__, "tremula."):
-    # These need a Django project (see tests/tremula/django/), pytest and psycopg.
+    # These need Django (see tests/tremula/django/), pytest, psycopg and the extra `otel`.
     optional = ("tremula.django.", "tremula.pytest_plugin", "tremula.outbox.response_timeout")
+    optional += ("tremula.tracing.sdk",)
     if not each.name.startswith(optional):
         importlib.import_module(each.name)
 """

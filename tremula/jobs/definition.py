@@ -39,7 +39,7 @@ class Policy(NamedTuple):
     backoff: Sequence[Any] | None = None  # the fields of a `Backoff`
     defaults: str = "{}"  # JSON, so that a policy can be hashed; see `encode_defaults`
     schedules: str = NO_SCHEDULES  # JSON too; see `encode_schedules`
-    former_names: str = "[]"  # JSON too: the queue and the job name of each
+    former_address: tuple[str, str] | None = None  # the queue and the name in `renamed_from`
 
 
 @dataclass(frozen=True)
@@ -69,13 +69,15 @@ def encode_defaults(options: Mapping[str, Any]) -> str:
     return json.dumps(defaults, sort_keys=True)
 
 
-def parse_former_names(given: object, queue: str, name: str) -> tuple[tuple[str, str], ...]:
-    """Return the queues and names of `renamed_from`. Raises TypeError."""
-    texts = [given] if isinstance(given, str) else given or ()
-    if not (isinstance(texts, list | tuple) and all(isinstance(each, str) for each in texts)):
-        raise TypeError(f'renamed_from: expected "NAME", "QUEUE/NAME" or a list, got {given!r}')
-    found = ((each.rpartition("/")[0] or queue, each.rpartition("/")[2]) for each in texts)
-    return () if is_pattern(name) else tuple(each for each in found if each != (queue, name))
+def parse_former_address(given: object, queue: str, name: str) -> tuple[str, str] | None:
+    """Return the queue and the name of `renamed_from`. Raises TypeError."""
+    if given is None:
+        return None
+    if not isinstance(given, str):
+        raise TypeError(f'renamed_from: expected "NAME" or "QUEUE/NAME", got {given!r}')
+    former_queue, _, former_name = given.rpartition("/")
+    address = former_queue or queue, former_name
+    return None if is_pattern(name) or address == (queue, name) else address
 
 
 def parse_policy(options: Mapping[str, Any]) -> Policy:
@@ -101,7 +103,7 @@ class JobDefinition:
     concurrency: int | None
     retry_on: tuple[type[BaseException], ...] | None  # None means all
     schedule: Schedules | None = None
-    former_names: tuple[tuple[str, str], ...] = ()  # each with its queue
+    former_address: tuple[str, str] | None = None  # see `Policy`
     overridden: str | None = None  # the decorator's `defaults`, after `using`
 
     @property
@@ -154,7 +156,7 @@ class JobDefinition:
             concurrency=self.concurrency,
             defaults=self._defaults,
             schedules=schedules,
-            former_names=json.dumps(self.former_names),
+            former_address=self.former_address,
         )
 
     def _payload_of(self, schedule: Schedule) -> object:

@@ -33,12 +33,13 @@ from types import ModuleType
 from typing import Any, ClassVar, Final, Self
 
 from tremula.client.api.jobs.options import ONE_BY_DEFAULT, DefaultConcurrency
-from tremula.client.api.jobs.work.starters import group_names, starters_of
+from tremula.client.api.jobs.work.starters import starters_of
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.connection.drivers.engine import now
 from tremula.defaults import OPTIONS, variable_of
 from tremula.errors import Closed
 from tremula.jobs.definition import JobDispatcher, is_job
+from tremula.runtime.api.marks import MARK
 from tremula.runtime.interpreter.modules import OWN_PACKAGES
 from tremula.runtime.loading.declarations import is_marked
 from tremula.runtime.project import to_variables
@@ -138,7 +139,7 @@ class LocalCluster:
         if hooks := list(filter(_is_hook_source, functions)):
             self._add_hooks(hooks)
         queues: dict[str, _Worker] = {}
-        groups: list[set[str]] = []  # for each workflow that events start, one of which it uses
+        groups: set[str] = set()  # of the events that start workflows
         for function in filterfalse(_is_hook_source, functions):
             runnable = as_runnable(function, queue)
             worker = queues[runnable.queue] = self._workers.setdefault(runnable.queue, _Worker())
@@ -147,16 +148,21 @@ class LocalCluster:
             else:
                 worker.functions[runnable.name] = function
             for starter in starters_of([function]):
-                groups.append(set(group_names(runnable.queue, starter)))
+                groups.add(self._group_of(runnable.queue, starter))
         for name, worker in queues.items():
             worker.concurrency = _add_concurrency(worker.concurrency, concurrency)
             self._restart(name, worker)
+        self._wait_until(
+            lambda: groups <= {group["name"] for group in self.client.groups()}, "the worker"
+        )
 
-        def has_groups() -> bool:
-            found = {group["name"] for group in self.client.groups()}
-            return all(found & alternatives for alternatives in groups)
-
-        self._wait_until(has_groups, "the worker")
+    def _group_of(self, queue: str, starter: Any) -> str:
+        """Return the consumer group that a worker will choose for a workflow with `on`."""
+        former = [*filter(None, [starter.former_address])]
+        former += self.client.request("job.former_names", former[0]) if former else ()
+        existing = {group["name"] for group in self.client.groups()}
+        names = (f"{each}.{name}-start" for each, name in former)
+        return next(filter(existing.__contains__, names), f"{queue}.{getattr(starter, MARK).name}")
 
     def _add_hooks(self, hooks: list[Any]) -> None:
         """Restart `client.hook_worker` with the earlier hooks and these.

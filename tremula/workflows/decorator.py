@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol, TypeVar, cast, overload
 from tremula.effects import Effect
 from tremula.events import publisher
 from tremula.events.event import ERASED_TYPE, Event, PublishedData
-from tremula.jobs.definition import parse_former_names
+from tremula.jobs.definition import parse_former_address
 from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
 from tremula.jobs.parameters import Parameters, is_decorated, split_parameters
@@ -131,8 +131,8 @@ def workflow(
         setattr(handler, WORKFLOW, definition)
         if on is not None:
             own_name = name or function.__name__
-            former = parse_former_names(options.get("renamed_from"), queue, own_name)
-            renamed_from = next((f"{old}-start" for _, old in former if old != own_name), None)
+            former = parse_former_address(options.get("renamed_from"), queue, own_name)
+            renamed_from = f"{former[1]}-start" if former and former[1] != own_name else None
             mark = hook(
                 on,
                 name=f"{own_name}-start",
@@ -140,7 +140,7 @@ def workflow(
                 renamed_from=renamed_from,
             )
             starter: Any = mark(lambda given: _start(handler, id, given.event))
-            starter.former_groups = [f"{'.'.join(address)}-start" for address in former]
+            starter.former_address = former
             handler.__tremula_starter__ = starter
         return handler
 

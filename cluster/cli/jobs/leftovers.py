@@ -10,8 +10,8 @@ import typer
 
 from cluster.cli.console.output import Output
 from tremula.client import Client
-from tremula.errors import Overloaded, UnknownRequest
-from tremula.jobs.previews import explain_cancel, explain_retry
+from tremula.errors import Overloaded, Timeout, UnknownRequest
+from tremula.jobs.previews import TIMEOUT_MS, explain_cancel, explain_retry
 from tremula.limits.events import JOBS_CHANGED_MAX
 
 NAMED_MAX: Final = 10  # jobs in one note
@@ -52,10 +52,10 @@ class Leftovers:
 
     async def read(self, ids: Sequence[int]) -> None:
         """Add the state of some jobs. Without it, as from a node of 0.8, the command goes on."""
-        with suppress(UnknownRequest, Overloaded):
+        with suppress(UnknownRequest, Overloaded, Timeout):
             for first in range(0, len(ids), JOBS_CHANGED_MAX):
                 part = ids[first : first + JOBS_CHANGED_MAX]
-                found = await self._client.queue(self._queue).preview(part)
+                found = await self._client.queue(self._queue).preview(part, timeout_ms=TIMEOUT_MS)
                 below = found["continuing"]
                 for state, each in found["states"].items():
                     self._states.setdefault(state, []).extend(each)

@@ -35,7 +35,6 @@ from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import (
     JOB_DEFINITIONS_BYTES_MAX,
     JOB_DEFINITIONS_MAX,
-    JOB_FORMER_NAMES_MAX,
     JOB_PATTERNS_MAX,
     JOB_SCHEDULES_MAX,
 )
@@ -88,12 +87,14 @@ def define(
     schedules = {each["name"]: _schedules_of(queue, each) for each in functions}
     if _count_schedules(connection, found.id, schedules) > JOB_SCHEDULES_MAX:
         return Rejection("limit_exceeded", f"a queue has at most {JOB_SCHEDULES_MAX} schedules")
-    former = {name: [*map(Address._make, (renames or {}).get(name, ()))] for name in options}
-    if job_renames.count_with(connection, queue, former) > JOB_DEFINITIONS_MAX:
-        detail = f"a queue has at most {JOB_DEFINITIONS_MAX} former names of functions"
-        return Rejection("limit_exceeded", detail)
+    given = {name: Address(*each) for name, each in (renames or {}).items()}
+    former = {name: given.get(name) for name in options}
+    if problem := job_renames.find_conflict(connection, queue, former):
+        return malformed(f"job.define: {problem}")
     protected = _protected(connection, found.id, existing, owner)
     refused = _conflicts(list(options), protected)
+    accepted = {name: each for name, each in former.items() if name not in refused}
+    job_renames.declare(apply, queue, owner, accepted)
     job_definitions.add_worker(
         apply,
         found.id,
@@ -104,8 +105,7 @@ def define(
         options={name: each for name, each in options.items() if name not in refused},
         limits={each["name"]: each.get("concurrency") for each in functions},
     )
-    accepted = {name: each for name, each in former.items() if name not in refused}
-    job_renames.declare(apply, found.id, queue, accepted)
+    job_renames.review(apply, found.id)
     job_schedules.retry_refused(connection, found.id)
     if program is not None and queues is not None:
         job_schedules.withdraw(apply, owner, program, _groups([queue, *queues]))
@@ -146,7 +146,7 @@ def prune(apply: ApplyContext, queue: Any) -> int | Rejection:
         (found.id,),
     )
     deleted = apply.connection.changes()
-    job_renames.prune(apply, queue)
+    job_renames.prune(apply)
     return deleted
 
 
@@ -250,15 +250,12 @@ def _validate_renames(renames: Any) -> str | None:
         return None
     if not isinstance(renames, dict) or len(renames) > JOB_DEFINITIONS_MAX:
         return "renames: expected a map of job names"
-    for name, addresses in renames.items():
-        if not isinstance(addresses, list | tuple) or len(addresses) > JOB_FORMER_NAMES_MAX:
-            return f"renames: expected at most {JOB_FORMER_NAMES_MAX} former names of a function"
-        for address in addresses:
-            if not (isinstance(address, list | tuple) and len(address) == len(Address._fields)):
-                return "renames: a former name is [queue, name]"
-            for part in (name, *address):
-                if problem := validate_name(part, "renames"):
-                    return problem
+    for name, address in renames.items():
+        if not (isinstance(address, list | tuple) and len(address) == len(Address._fields)):
+            return "renames: a former name is [queue, name]"
+        for part in (name, *address):
+            if problem := validate_name(part, "renames"):
+                return problem
     return None
 
 

@@ -72,9 +72,8 @@ def _declare_schedules(args: Args, connection: apsw.Connection) -> Needs:
     One that takes over the jobs of another queue must be allowed to work on that.
     """
     renames = args.get("renames")
-    for addresses in renames.values() if isinstance(renames, dict) else ():
-        for queue in (as_list(each)[:1] for each in as_list(addresses)):
-            yield from (Need("jobs.work", as_text(each)) for each in queue)
+    for address in renames.values() if isinstance(renames, dict) else ():
+        yield from (Need("jobs.work", as_text(queue)) for queue in as_list(address)[:1])
     if any(isinstance(each, dict) and each.get("schedules") for each in as_list(args.functions)):
         yield Need("jobs.submit", as_text(args.queue))
 

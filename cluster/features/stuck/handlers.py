@@ -51,16 +51,25 @@ def webhook_reports(connection: apsw.Connection) -> Iterator[Report]:
             yield from reports.of_handler(_row_of(connection, handler))
 
 
-def call_reports(connection: apsw.Connection) -> Iterator[Report]:
-    """Yield the calls of runs that no handler will get, as after an operator has skipped them."""
+def call_reports(connection: apsw.Connection, lag: Callable[[str], int]) -> Iterator[Report]:
+    """Yield the calls of runs that no handler will get, unless its lag shows them."""
     handler = ""
     while handler := connection.execute(
         f"SELECT min(handler) FROM {_WAITING_CALLS} AND handler > ?", (handler,)
     ).get:
         query = f"SELECT run, id, coalesce(key, topic) FROM {_WAITING_CALLS} AND handler = ?"
         calls = connection.execute(f"{query} ORDER BY id LIMIT {CALLS_EXAMINED_MAX}", (handler,))
-        if report := _missed(connection, handler, calls.fetchall()):
+        waiting = calls.fetchall()
+        if report := _missed(connection, handler, waiting):
             yield report
+            continue
+        # A successor's lag omits the calls that it has inherited.
+        for each in registrations.load(connection, _receivers(connection, handler)).values():
+            row = _row_of(connection, each)
+            is_silent = not any(reports.of_handler({**row, "lag": 0}))
+            found = [*reports.of_handler({**row, "lag": len(waiting)})]
+            if found and is_silent and not lag(group_name(each.name)):
+                yield from found
 
 
 def of_calls(connection: apsw.Connection, run_id: int) -> Report | None:
@@ -116,6 +125,7 @@ def _row_of(connection: apsw.Connection, handler: Registration) -> dict[str, Any
     query = "SELECT count(*) FROM group_members WHERE group_id = ?"
     members = sum(connection.execute(query, (each,)).get for each in groups)
     row = {"handler": handler.name, "state": state, "members": members, "lag": 1, "problem": None}
+    row["scope"] = handler.policy.get("scope")
     if handler.renamed_to is not None:
         row["renamed_to"] = handler.renamed_to
     if handler.worker_hook is not None:

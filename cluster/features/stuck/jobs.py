@@ -5,7 +5,7 @@ The cost grows with the number of queues and job names, and not with the jobs th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import cached_property
 from typing import Any, Final
 
@@ -15,7 +15,7 @@ from cluster.features.stuck import reports
 from cluster.features.stuck.reports import Report
 from hooks.replicated import registrations
 from hooks.replicated.registrations import Registration
-from pubsub.group_state import job_definitions, job_renames
+from pubsub.group_state import job_definitions, job_renames, job_tables
 from pubsub.group_state.job_renames import Address
 from pubsub.jobs import queues
 from tremula.jobs.routes import Routes
@@ -31,6 +31,16 @@ _IN_STATE: Final = "SELECT id, name FROM jobs WHERE group_id = ?1 AND state = {}
 _SAMPLE: Final = " UNION ALL ".join(
     f"SELECT * FROM ({_IN_STATE.format(state, SAMPLED_MAX)})" for state in (READY, HELD, RUNNING)
 )
+_IDLE_STARTERS: Final = f"""
+WITH functions(queue, function) AS (
+    SELECT substr(g.name, {len(QUEUE_PREFIX) + 1}), d.name FROM job_definitions AS d
+    JOIN consumer_groups AS g ON g.id = d.group_id
+    UNION SELECT former_queue, former_name FROM job_renames
+)
+SELECT queue, function, name FROM functions
+CROSS JOIN consumer_groups AS g ON name = queue || '.' || function || '-start'
+WHERE NOT EXISTS(SELECT 1 FROM group_members WHERE group_id = g.id)
+"""
 
 
 def all_reports(connection: apsw.Connection, nodes: Collection[str]) -> Iterator[Report]:
@@ -40,6 +50,14 @@ def all_reports(connection: apsw.Connection, nodes: Collection[str]) -> Iterator
             if summary["waiting"] or summary["running"] or summary["dead"]:
                 yield from StuckJobs(connection, nodes, summary).reports()
         page = queues.listing(connection, page[-1]["queue"])
+
+
+def starter_reports(connection: apsw.Connection, lag: Callable[[str], int]) -> Iterator[Report]:
+    """Yield the workflows with `on` whose events no worker reads. `lag` counts a group's events."""
+    rows: list[Any] = connection.execute(_IDLE_STARTERS).fetchall()
+    for queue, name, group in rows:
+        if events := lag(group):
+            yield reports.unstarted_runs(queue, name, group, events)
 
 
 class StuckJobs:
@@ -73,21 +91,28 @@ class StuckJobs:
         if waiting and self._summary["paused"]:
             return reports.paused_queue(self._queue, waiting)
         if waiting and not self._summary["workers"] and not self._is_being_renamed():
-            return reports.no_worker(self._queue, waiting)
+            due = job_tables.count_due(self._connection, self._queue)
+            return reports.no_worker(self._queue, waiting, due)
         return None
 
     def _of_name(self, name: str) -> Report | None:
-        if job_renames.is_served(self._connection, Address(self._queue, name)):  # the usual case
+        handler = self._node_handlers.find(name)
+        if handler is not None and not handler.enabled and self._is_on_nodes:
+            return reports.disabled_function(self._queue, name, self._count(name), handler.name)
+        if job_renames.owner_of(self._connection, Address(self._queue, name)):  # the usual case
             return None
         if self._functions.find(name) or self._is_being_renamed(name):
             return None
         if not (self._is_on_nodes or self._is_unwanted(name)):
             return None
+        jobs = self._count(name)
+        return reports.no_function(self._queue, name, jobs, is_on_nodes=self._is_on_nodes)
+
+    def _count(self, name: str) -> int:
         scheduled = f"SELECT 1 FROM {_SCHEDULED} AND name = ?2 LIMIT {COUNTED_MAX}"
         query = f"SELECT count(*) FROM ({scheduled})"
-        jobs = self._connection.execute(query, (self._group_id, name)).get
-        jobs += len(self._sample.get(name, ()))
-        return reports.no_function(self._queue, name, jobs, is_on_nodes=self._is_on_nodes)
+        jobs: int = self._connection.execute(query, (self._group_id, name)).get
+        return jobs + len(self._sample.get(name, ()))
 
     def _is_unwanted(self, name: str) -> bool:
         """Check a name that no worker has registered. One may still take it, like an HTTP worker.
@@ -150,6 +175,13 @@ class StuckJobs:
     def _handlers(self) -> list[Registration]:
         handlers = registrations.load_resident(self._connection).values()
         return [each for each in handlers if each.policy.get("queue") == self._queue]
+
+    @cached_property
+    def _node_handlers(self) -> Routes[Registration]:
+        """If a job name has several, an enabled one wins."""
+        present = (each for each in self._handlers if not each.removed)
+        ordered = sorted(present, key=lambda each: each.enabled)
+        return Routes({each.policy.get("job"): each for each in ordered}.items())
 
     @cached_property
     def _functions(self) -> Routes[bool]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -26,10 +26,13 @@ from tremula.errors import Overloaded
 METRIC: Final = "tremula_stuck_work"
 
 
-def state_reports(nodes: Collection[str], connection: apsw.Connection) -> Iterator[Report]:
+def state_reports(
+    nodes: Collection[str], connection: apsw.Connection, lag: Callable[[str], int]
+) -> Iterator[Report]:
     """Yield all reports except those that a client derives from the rows of handlers."""
     yield from jobs.all_reports(connection, nodes)
-    yield from handlers.call_reports(connection)
+    yield from jobs.starter_reports(connection, lag)
+    yield from handlers.call_reports(connection, lag)
     yield from handlers.webhook_reports(connection)
     query = "SELECT name, failures FROM schedules WHERE is_paused AND failures ORDER BY name"
     yield from (reports.paused_schedule(*row) for row in connection.execute(query))
@@ -41,7 +44,9 @@ async def _check(node: Node) -> list[Finding]:
     nodes = _names_of_nodes(node)
 
     def read(reader: apsw.Connection) -> list[Finding]:
-        return [each.finding() for each in islice(state_reports(nodes, reader), GROUPS_SHOWN_MAX)]
+        with backlog_counter(reader, node.open_index) as count_backlog:
+            found = state_reports(nodes, reader, partial(lag_of, reader, count_backlog))
+            return [each.finding() for each in islice(found, GROUPS_SHOWN_MAX)]
 
     try:
         return await read_in_thread(node, read)
@@ -53,9 +58,10 @@ def _count(node: Node, nodes: list[str], reader: apsw.Connection) -> Counter[tup
     timers = TimerStates(node, reader)
     with backlog_counter(reader, node.open_index) as count_backlog:
         lag = partial(lag_of, reader, count_backlog)
-        found = [*handlers.all_reports(reader, lag, lambda name: timers.count_stuck(name).total())]
+        found = [*state_reports(nodes, reader, lag)]
+        found += handlers.all_reports(reader, lag, lambda name: timers.count_stuck(name).total())
     amounts = Counter[tuple[str, ...]]()
-    for position, each in enumerate([*state_reports(nodes, reader), *found]):
+    for position, each in enumerate(found):
         amounts[each.kind, label_at(position, each.name), each.reason] += each.amount
     return +amounts
 

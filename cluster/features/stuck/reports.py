@@ -42,13 +42,28 @@ def paused_queue(queue: str, jobs: int) -> Report:
     return Report("queue", queue, "paused", jobs, detail, f"cluster queue resume {quote(queue)}")
 
 
-def no_worker(queue: str, jobs: int) -> Report:
+def no_worker(queue: str, jobs: int, due: int) -> Report:
+    """Only due jobs count toward the alert, because workers may scale to zero until then."""
     detail = f"jobs wait ({jobs}), and it has no worker"
     remedy = (
         f'Start tremula-worker with a module that has @job("{queue}"), or another worker. If a'
         f' function has moved to another queue, give it renamed_from="{queue}/NAME".'
     )
-    return Report("queue", queue, "no_worker", jobs, detail, remedy)
+    return Report("queue", queue, "no_worker", due, detail, remedy)
+
+
+def unstarted_runs(queue: str, name: str, group: str, events: int) -> Report:
+    detail = f"no worker starts the runs of {name} for {count_of(events, 'event')}"
+    remedy = (
+        f'Start its worker, give its successor renamed_from="{queue}/{name}", or drop the events:'
+        f" cluster group delete {quote(group)}"
+    )
+    return Report("queue", queue, "unstarted_runs", events, detail, remedy)
+
+
+def disabled_function(queue: str, name: str, jobs: int, handler: str) -> Report:
+    detail = f"the handler for jobs called {name} is disabled"
+    return Report("queue", queue, "disabled", jobs, detail, f"cluster hook enable {handler}")
 
 
 def no_function(queue: str, name: str, jobs: int, *, is_on_nodes: bool) -> Report:
@@ -118,7 +133,8 @@ def _handler_cause(row: Mapping[str, Any]) -> tuple[str, str, str] | None:
     if row["state"].startswith("disabled") and row["lag"]:
         return "disabled", "it is disabled, so its events wait", f"cluster hook enable {name}"
     if row["state"] == "paused" and row["lag"] and not row.get("queue"):  # a queue has its own
-        remedy = f"cluster group resume hook.{name}, or after a restore: cluster backup resume"
+        group = f"hook.{name}@NODE" if row.get("scope") == "node" else f"hook.{name}"
+        remedy = f"cluster group resume {group}, or after a restore: cluster backup resume"
         return "paused", "it is paused, so its events wait", remedy
     return None
 

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from typing import Final
 
 import apsw
 
-from cluster.core.server.context import ReadContext
+from cluster.core.server.context import PostponedRead, ReadContext
 from cluster.features.workflows import retries, table
 from pubsub.group_state import group_settings, job_tables
 from tremula.jobs.states import COMPLETED, DEAD, NAMES
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import JOBS_CHANGED_MAX
+from tremula.requests import Kind
 from tremula.values.arguments import malformed
 
 _BELOW: Final = f"""
@@ -37,12 +39,18 @@ WHERE EXISTS(
 """
 
 
-def preview(
-    context: ReadContext, queue: str, job_ids: list[int], connection: apsw.Connection
-) -> object:
-    """`job.preview` -> a map."""
+def preview(context: ReadContext, queue: str, job_ids: list[int]) -> object:
+    """`job.preview` -> a map. Only the search below a run needs a thread."""
     if len(job_ids) > JOBS_CHANGED_MAX:
         return malformed(f"ids: expected a list of at most {JOBS_CHANGED_MAX} job ids")
+    connection, read = context.machine.connection, partial(describe, queue, job_ids)
+    query = "SELECT 1 FROM json_each(?) JOIN workflow_children ON run = value LIMIT 1"
+    has_children = connection.execute(query, (json.dumps(job_ids),)).get
+    return PostponedRead(Kind.SEARCH, read) if has_children else read(connection)
+
+
+def describe(queue: str, job_ids: list[int], connection: apsw.Connection) -> object:
+    """Return the result of `job.preview`."""
     states: dict[str, list[int]] = {}
     paused: set[str] = set()
     runs, needs_force = [], []

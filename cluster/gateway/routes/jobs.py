@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -11,8 +12,8 @@ from starlette.responses import Response
 from cluster.core.api.validation import fields_of
 from cluster.gateway.requests.arguments import arguments_of, parse_text, scalar_type
 from cluster.gateway.requests.route_call import RouteCall, json_response
-from tremula.errors import Overloaded, UnknownRequest
-from tremula.jobs.previews import explain_cancel, explain_retry
+from tremula.errors import Overloaded, Timeout, UnknownRequest
+from tremula.jobs.previews import TIMEOUT_MS, explain_cancel, explain_retry
 from tremula.requests.types.jobs import JobFilter
 
 
@@ -58,10 +59,11 @@ async def _change(
 ) -> Response:
     """Change jobs, and return their number with the fields that say what is left."""
     arguments = await call.decode(arguments_of, name, call.fields, call.path)
-    try:
-        fields = explain(await call.send_request("job.preview", *arguments[:2]))
-    except (UnknownRequest, Overloaded):  # a node of 0.8 or a busy one must not prevent the change
-        fields = {}
+    fields = {}
+    # A node of 0.8 or a busy one must not prevent the change.
+    with suppress(UnknownRequest, Overloaded, Timeout):
+        preview = await call.client.request("job.preview", arguments[:2], timeout_ms=TIMEOUT_MS)
+        fields = explain(preview)
     count = await call.send_request(name, *arguments)
     return json_response({counted: count, **await call.keep_for_retries(fields)})
 

@@ -41,7 +41,7 @@ OPERATIONS: Final = (
 CAPPED: Final = {
     "event_batches", "group_changes", "deliveries", "sessions", "session_owners", "session_results",
     "session_messages",
-    "group_former_names",  # a row for each hook that was renamed and forgotten
+    "group_former_names", "job_renames",  # a row for each rename
 }  # fmt: skip
 SETTLE_S: Final = 3  # for a deploy or a command to take effect
 POSTPONED_S: Final = 5  # until a job without a function is tried again
@@ -174,9 +174,10 @@ class Model:
         """A call that the successor has inherited outlasts the old name."""
         old = self._release.stock.name
         await self._client.hooks.disable(old)
-        await self._order()
+        order_id = await self._order()
         await self._deploy(self._renamed("stock", name=self._new_name("stock"), is_declared=True))
         await self._client.hooks.forget(old)
+        await self._check_reported(self._orders[order_id], self._release.stock.name)
         await self._client.hooks.enable(self._release.stock.name)
 
     async def _strand(self, kind: str, release: Release) -> None:

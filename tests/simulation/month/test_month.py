@@ -27,8 +27,8 @@ MUTANTS = [
         ("an_id_is_free_after_a_rename", submitting._submit_renamed,
          "key and job_renames.translate_key(key, addresses, address.name)", "None",
          "roll_back", "has started twice"),
-        ("a_rollback_leaves_runs_behind", job_renames.declare,
-         "review(apply, group_id)", "pass", "roll_back", "is reported"),
+        ("a_rollback_leaves_runs_behind", job_renames.successor,
+         "(_NEXT, _FORMER)", "(_NEXT,)", "roll_back", "is reported"),
     )
 ]  # fmt: skip
 

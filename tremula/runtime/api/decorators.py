@@ -26,7 +26,7 @@ from typing import (
 from tremula.effects import Effects, WithEffects
 from tremula.events.key_changes import KEY_CHANGED
 from tremula.jobs.arguments import Arguments
-from tremula.jobs.definition import JobDefinition, parse_former_names
+from tremula.jobs.definition import JobDefinition, parse_former_address
 from tremula.jobs.functions import DEFINITION, JobFunction
 from tremula.jobs.options import JobOptions, check_default_options
 from tremula.jobs.periodic import Schedules
@@ -113,7 +113,7 @@ class JobSettings(JobOptions, total=False):
     """The options of `@job`: these, and all `JobOptions` as the defaults of its jobs."""
 
     name: str | None  # the job's name, by default the function's
-    renamed_from: str | Sequence[str] | None  # "NAME" or "QUEUE/NAME": it takes over those jobs
+    renamed_from: str | None  # "NAME" or "QUEUE/NAME": it takes over those jobs
     schedule: Schedules | None  # a cron expression, an interval, a `Schedule` or a list of those
     loop: Loop | None  # "asyncio" or "trio", for an async function
     isolation: Isolation | None  # "process", "shared" or "none": whose globals it shares
@@ -191,9 +191,8 @@ def job(
     isolation = options.pop("isolation", None)
     injected = options.pop("injected", None)
     defaults, for_handler = _split_options(options)
-    renamed_from = None if "pattern" in options else for_handler.get("renamed_from")
-    if renamed_from and not (isinstance(renamed_from, str) and "/" not in renamed_from):
-        del for_handler["renamed_from"]  # a node's handler has one former name, and no queue
+    # With a pattern it is a handler of events, whose position the option keeps.
+    renamed_from = None if "pattern" in options else for_handler.pop("renamed_from", None)
     mark = hook(queue=queue, job=names, **for_handler)
 
     def define(function: Any) -> Any:
@@ -214,7 +213,7 @@ def job(
             concurrency=for_handler.get("concurrency"),
             retry_on=retried,
             schedule=options.get("schedule"),
-            former_names=parse_former_names(renamed_from, queue, str(names or own_name)),
+            former_address=parse_former_address(renamed_from, queue, str(names or own_name)),
         )
         setattr(function, DEFINITION, definition)
         if not hasattr(type(function), "using"):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
+from pubsub.group_state import job_renames
 from pubsub.jobs import renaming
 from tests.harness.entries import Driver
+from tremula import Run, workflow
+from tremula.testing import Cluster, SimulatedCluster
 from tremula.values.rejection import Rejection
 
 OLD = ("mail", "send")
@@ -15,12 +19,12 @@ NEW_ADDRESSES = pytest.mark.parametrize("new", [("mail", "deliver"), ("post", "s
 Address = tuple[str, str]
 
 
-def deploy(driver: Driver, member: str, address: Address, *former: Address) -> Any:
+def deploy(driver: Driver, member: str, address: Address, former: Any = None) -> Any:
     queue, name = address
     driver.do("queue.define", queue)
     driver.do("group.join", f"job.{queue}", member, 10**6)
     functions = [{"name": name, "options": {}}]
-    return driver.do("job.define", queue, member, functions, None, None, {name: former})
+    return driver.do("job.define", queue, member, functions, None, None, former and {name: former})
 
 
 def stop(driver: Driver, member: str, address: Address) -> None:
@@ -88,9 +92,71 @@ def test_a_former_name_can_be_used_again() -> None:
     assert addresses(driver) == [(*new, "deliver/1"), (*OLD, "send/1")]
 
 
-@pytest.mark.parametrize("former", [[("mail",)], [("mail", "a b")], [(1, 2)], ["ab"], [OLD] * 17])
+@pytest.mark.parametrize("former", [("mail",), ("mail", "a b"), (1, 2), "ab", [OLD, OLD]])
 def test_an_invalid_former_name_is_refused(former: Any) -> None:
     """Nothing is registered."""
     driver = Driver()
-    assert isinstance(deploy(driver, "new", ("mail", "deliver"), *former), Rejection)
+    assert isinstance(deploy(driver, "new", ("mail", "deliver"), former), Rejection)
     assert not driver.rows().get("job_workers")
+
+
+def test_a_former_name_has_one_successor() -> None:
+    """Otherwise two functions would get each other's jobs."""
+    driver, mail, sms = Driver(), ("post", "mail"), ("phone", "sms")
+    deploy(driver, "mail", mail, OLD)
+    assert "like another function" in deploy(driver, "sms", sms, OLD).detail
+    submit(driver, mail)
+    stop(driver, "mail", mail)
+    assert deploy(driver, "sms", sms, OLD) == {}
+    assert addresses(driver) == [(*mail, None)]
+
+
+def test_jobs_follow_several_renames_and_a_return_to_the_first_name() -> None:
+    """The last declaration would close a cycle."""
+    driver, names = Driver(), [OLD, ("mail", "b"), ("post", "c"), OLD]
+    submit(driver, OLD)
+    for former, new in pairwise(names):
+        deploy(driver, "worker", new, former)
+        submit(driver, OLD)
+        assert {*addresses(driver)} == {(*new, None)}
+        stop(driver, "worker", new)
+    assert job_renames.linked(driver.connection, *OLD) == [OLD, names[2], names[1]]
+
+
+def test_jobs_return_to_a_former_queue_only_for_the_owner_that_has_moved_them() -> None:
+    """Any other may have a grant only for that queue."""
+    driver, new = Driver(), ("secret", "send")
+    deploy(driver, "new", new, OLD)
+    submit(driver, new)
+    stop(driver, "new", new)
+    driver.connection.execute("UPDATE job_renames SET owner = 'another'")
+    deploy(driver, "old", OLD)
+    submit(driver, new)
+    assert addresses(driver) == [(*new, None)] * 2
+
+
+def test_jobs_leave_a_paused_queue_only_when_it_is_resumed() -> None:
+    """The pause may be what keeps them from doing harm."""
+    driver, new = Driver(), ("post", "send")
+    submit(driver, OLD)
+    driver.do("group.pause", "job.mail")
+    deploy(driver, "new", new, OLD)
+    submit(driver, OLD)
+    assert addresses(driver) == [(*OLD, None)] * 2
+    driver.do("group.resume", "job.mail")
+    assert addresses(driver) == [(*new, None)] * 2
+
+
+def test_a_node_runs_a_renamed_function() -> None:
+    """It takes over the run of a name that it has never had."""
+
+    @workflow("shop", renamed_from="order")
+    async def purchase(run: Run) -> str:
+        return run.id
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await cluster.settle()
+            assert await (await client.start_workflow("shop/order", id="1")).wait() == "1"
+
+    SimulatedCluster(0).run(scenario, hooks=[purchase], nodes=1)

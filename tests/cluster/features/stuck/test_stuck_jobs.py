@@ -16,7 +16,9 @@ NODES = ["a"]
 
 
 def details(driver: Driver) -> list[str]:
-    return [each.finding().detail for each in state_reports(NODES, driver.connection)]
+    return [
+        each.finding().detail for each in state_reports(NODES, driver.connection, lambda group: 0)
+    ]
 
 
 def join(driver: Driver, *names: str) -> None:
@@ -36,6 +38,9 @@ def test_jobs_without_a_worker_or_handler_are_reported() -> None:
     driver.do("hook.register", "a", [[handler.policy(), True, None]])
     driver.do("group.join", "job.mail", "a/1", 10_000)
     assert details(driver) == []
+    driver.do("hook.disable", "send")
+    assert details(driver) == ["queue mail: the handler for jobs called send is disabled"]
+    driver.do("hook.enable", "send")
     driver.do("job.submit", "mail", "sned", b"")
     assert details(driver) == ["queue mail: no node has a handler for jobs called sned"]
     driver.do("group.join", "job.mail", "a-program", 10_000)
@@ -52,7 +57,7 @@ def test_an_unregistered_name_is_reported_once_a_worker_has_postponed_it(note: s
     driver.connection.execute("INSERT INTO job_notes VALUES(?, NULL, ?, NULL)", (job_id, note))
     assert details(driver) == ["queue mail: no worker has a function for jobs called sned"]
     report = pages.of_job(driver.connection, NODES, job_id)
-    assert [report] == [*state_reports(NODES, driver.connection)]
+    assert [report] == [*state_reports(NODES, driver.connection, lambda group: 0)]
     join(driver, "send", "*")
     assert details(driver) == []
 
@@ -63,7 +68,7 @@ def test_the_cost_does_not_grow_with_healthy_waiting_jobs() -> None:
     driver.do("queue.define", "mail")
     join(driver, "send")
     steps = []
-    for jobs in (10, 1_000):
+    for jobs in (100, 1_000):
         for _ in range(jobs):
             driver.do("job.submit", "mail", "send", b"", None, None, {"delay_ms": 10**9})
         steps.append(0)
@@ -76,3 +81,12 @@ def test_the_cost_does_not_grow_with_healthy_waiting_jobs() -> None:
         assert details(driver) == []
         driver.connection.set_progress_handler(None)
     assert steps[1] <= steps[0]
+
+
+def test_only_due_jobs_count_toward_the_alert() -> None:
+    """Workers may scale to zero while all of their jobs wait for a time or a signal."""
+    driver = Driver()
+    for delay_ms in (0, 10**9):
+        driver.do("job.submit", "mail", "send", b"", None, None, {"delay_ms": delay_ms})
+    (report,) = state_reports(NODES, driver.connection, lambda group: 0)
+    assert (report.reason, report.amount) == ("no_worker", 1)

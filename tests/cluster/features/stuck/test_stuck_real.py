@@ -14,6 +14,7 @@ from tests.harness.cli_node import run_at
 from tests.harness.waiting import until
 from tests.tremula.workflows.workers import LONG, fails, working
 from tremula import Run, workflow
+from tremula.client import open_client
 
 pytestmark = pytest.mark.slow
 
@@ -61,6 +62,32 @@ async def test_a_renamed_workflow_is_reported_and_each_remedy_works(endpoint: st
         _, *command = shlex.split(stuck["remedy"].rpartition(": ")[2])
         assert "1 cancelled" in await cli(endpoint, *command, "--yes")
         await fails(client.job("sales", second.id), "cancelled")
+
+
+async def test_the_events_of_a_workflow_outlast_two_renames(endpoint: str) -> None:
+    """Each is published while no worker runs, and is reported until one does."""
+
+    async def start(run: Run, event: Any) -> None:
+        started.append(run.id)
+
+    async def has_group() -> bool:
+        return "shop.one-start" in {each["name"] for each in await client.groups()}
+
+    async def is_reported() -> bool:
+        return "no worker starts the runs of one for" in await cli(endpoint, "doctor")
+
+    started: list[str] = []
+    async with working(endpoint, workflow("shop", name="one", on="orders")(start)) as client:
+        await until(has_group)
+        await client.publish("orders", b"", key="one")
+        await until(lambda: started)
+    async with open_client(endpoint) as client:
+        for former, name in (("one", "two"), ("two", "three")):
+            await client.publish("orders", b"", key=name)
+            await until(is_reported)
+            renamed = workflow("shop", name=name, on="orders", renamed_from=former)(start)
+            async with working(endpoint, renamed):
+                await until(lambda name=name: name in started)
 
 
 async def is_suspended(client: Any, job_id: int) -> bool:

@@ -14,8 +14,7 @@ from tremula.limits.workflows import WORKFLOW_SLICE_MAX
 
 
 def _continuing(run: Worker) -> list[int]:
-    context: Any = None  # a search uses only its own connection
-    found: Any = previews.preview(context, "q", [run.id], run.driver.connection)
+    found: Any = previews.describe("q", [run.id], run.driver.connection)
     return [job["id"] for job in found["continuing"]["jobs"]]
 
 

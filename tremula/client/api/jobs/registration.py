@@ -74,7 +74,7 @@ class Registration:
         if not policies and self._declared is None:
             return  # A function without a decorator must not remove the definitions of others.
         declared = [_function(name, each) for name, each in policies.items() if name is not None]
-        former = ((name, json.loads(each.former_names)) for name, each in policies.items() if name)
+        former = ((name, each.former_address) for name, each in policies.items() if name)
         renames = {name: each for name, each in former if each}
         if (declared, deployment, renames) != (self._declared, self._deployment, self._renames):
             self._renames = renames

@@ -10,7 +10,7 @@ import trio
 from tremula.client.api.groups.group import Group
 from tremula.client.api.jobs.handle import error_text, log
 from tremula.client.api.requesting import Requesting
-from tremula.errors import Fenced, TremulaError
+from tremula.errors import Fenced, TremulaError, UnknownRequest
 from tremula.runtime.api.marks import MARK
 from tremula.workflows.attempt import is_temporary
 
@@ -21,22 +21,21 @@ def starters_of(functions: Iterable[object]) -> list[Any]:
     return [each for each in found if each is not None]
 
 
-def group_names(queue: str, starter: Any) -> list[str]:
-    """Return the consumer groups of a workflow's former names, and then that of its own."""
-    return [*starter.former_groups, f"{queue}.{getattr(starter, MARK).name}"]
-
-
-async def _find_group(client: Requesting, names: list[str]) -> Group:
-    """Prefer a former group, whose position a rollback needs too."""
-    for name in names[:-1]:
+async def _find_group(client: Requesting, queue: str, starter: Any) -> Group:
+    """Return a workflow's consumer group. It keeps a former name, which a rollback needs too."""
+    former = [*filter(None, [starter.former_address])]
+    with suppress(UnknownRequest):  # a cluster of 0.8 knows no earlier names
+        former += await client.request("job.former_names", former[0]) if former else ()
+    for former_queue, name in former:
+        group = Group(client, f"{former_queue}.{name}-start")
         try:
-            await Group(client, name).describe()
+            await group.describe()
         except TremulaError as error:
             if error.code != "unknown_group":
                 raise
         else:
-            return Group(client, name)
-    return Group(client, names[-1])
+            return group
+    return Group(client, f"{queue}.{getattr(starter, MARK).name}")
 
 
 async def start_runs(client: Requesting, queue: str, starter: Any) -> None:
@@ -45,7 +44,7 @@ async def start_runs(client: Requesting, queue: str, starter: Any) -> None:
     version = mark.options.get("version", 0)
     while True:
         try:
-            group = await _find_group(client, group_names(queue, starter))
+            group = await _find_group(client, queue, starter)
             await group.create(mark.pattern, mode="competing", version=version)
             break
         except TremulaError as error:
