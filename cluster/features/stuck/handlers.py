@@ -126,6 +126,7 @@ def _row_of(connection: apsw.Connection, handler: Registration) -> dict[str, Any
     members = sum(connection.execute(query, (each,)).get for each in groups)
     row = {"handler": handler.name, "state": state, "members": members, "lag": 1, "problem": None}
     row["scope"] = handler.policy.get("scope")
+    row["nodes"] = sorted(name.partition("@")[2] for name in names)
     if handler.renamed_to is not None:
         row["renamed_to"] = handler.renamed_to
     if handler.worker_hook is not None:

@@ -133,8 +133,9 @@ def _handler_cause(row: Mapping[str, Any]) -> tuple[str, str, str] | None:
     if row["state"].startswith("disabled") and row["lag"]:
         return "disabled", "it is disabled, so its events wait", f"cluster hook enable {name}"
     if row["state"] == "paused" and row["lag"] and not row.get("queue"):  # a queue has its own
-        group = f"hook.{name}@NODE" if row.get("scope") == "node" else f"hook.{name}"
-        remedy = f"cluster group resume {group}, or after a restore: cluster backup resume"
+        nodes = [f"@{node}" for node in row["nodes"]] if row["scope"] == "node" else []
+        commands = "; ".join(f"cluster group resume hook.{name}{each}" for each in nodes or [""])
+        remedy = f"{commands}, or after a restore: cluster backup resume"
         return "paused", "it is paused, so its events wait", remedy
     return None
 
