@@ -27,6 +27,7 @@ CREATE TABLE IF NOT EXISTS job_renames(
     former_queue TEXT NOT NULL,
     former_name TEXT NOT NULL,
     owner TEXT NOT NULL,             -- who has declared it, and so may work on both queues
+    member TEXT NOT NULL,            -- the last worker that has
     PRIMARY KEY(queue, name)
 ) STRICT, WITHOUT ROWID;
 CREATE UNIQUE INDEX IF NOT EXISTS job_renames_by_former ON job_renames(former_queue, former_name);
@@ -133,20 +134,43 @@ def find_conflict(
     return None
 
 
-def declare(apply: Apply, queue: str, owner: str, former: Mapping[str, Address | None]) -> None:
+def declare(
+    apply: Apply, queue: str, member: str, owner: str, former: Mapping[str, Address | None]
+) -> None:
     """Record the former address, or its absence, for each function that a worker has registered."""
     if apply.version < SINCE:
         return
     connection, delete = apply.connection, "DELETE FROM job_renames WHERE queue = ? AND name = ?"
-    connection.executemany(delete, [(queue, name) for name in former])
+    connection.executemany(  # An old worker may reconnect while a newer one declares the rename.
+        f"{delete} AND (owner != ? OR member NOT IN (SELECT member FROM job_workers JOIN"
+        " consumer_groups AS g ON g.id = group_id WHERE g.name = ? AND member != ?))",
+        [(queue, name, owner, QUEUE_PREFIX + queue, member) for name in former],
+    )
     for name, address in former.items():
         if address is None:
             continue
+        connection.execute(delete, (queue, name))
         for each in (address, *former_addresses(connection, address)):
             if former_addresses(connection, each)[:1] == [(queue, name)]:
                 connection.execute(delete, each)  # it returns to an earlier address: no cycle
-        statement = "REPLACE INTO job_renames VALUES(?, ?, ?, ?, ?)"
-        connection.execute(statement, (queue, name, *address, owner))
+        statement = "REPLACE INTO job_renames VALUES(?, ?, ?, ?, ?, ?)"
+        connection.execute(statement, (queue, name, *address, owner, member))
+    own = {Address(queue, name) for name in former}
+    for address in sorted(own):
+        later = [each for each, _ in _follow(connection, _NEXT, address)]
+        if later and _is_reused(connection, later, own):
+            connection.execute(delete, later[0])
+
+
+def _is_reused(connection: apsw.Connection, later: list[Address], own: set[Address]) -> bool:
+    """Check whether a name with these successors is registered for another function.
+
+    A rollback undoes the last rename. After any further one, no code refers to this name.
+    """
+    query = f"SELECT 1 FROM {_DEFINITION.format('?', '?')}"
+    queue, name = later[0]
+    is_replaced = not connection.execute(query, (QUEUE_PREFIX + queue, name)).get
+    return any(is_replaced or each in own or owner_of(connection, each) for each in later[1:])
 
 
 def review(apply: Apply, group_id: int) -> None:

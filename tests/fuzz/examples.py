@@ -225,7 +225,6 @@ EXAMPLES: dict[str, list[Any]] = {
     "queue.remove": ["other"],
     "queue.show": ["mail"],
     "queue.definitions": ["mail"],
-    "job.former_names": ["mail", "send"],
     "queue.prune": ["mail"],
     "queue.history": ["mail"],
     "queue.list": ["a"],

@@ -51,7 +51,7 @@ CLUSTER_IDS = {
     "format-13": "cd7e801615c8104e76a1c218221392ef",
     "format-14": "ccfb34f638d8ceda573b90f93fa018e6",
     "format-15": "9ba39ae852cca329abd173e0813d777f",
-    "format-16": "7b0ea6aa994565bccddebc392f201f32",
+    "format-16": "1c931943a94f226db3913bd44cbd4dfb",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())

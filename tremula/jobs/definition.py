@@ -77,7 +77,9 @@ def parse_former_address(given: object, queue: str, name: str) -> tuple[str, str
         raise TypeError(f'renamed_from: expected "NAME" or "QUEUE/NAME", got {given!r}')
     former_queue, _, former_name = given.rpartition("/")
     address = former_queue or queue, former_name
-    return None if is_pattern(name) or address == (queue, name) else address
+    if is_pattern(name):
+        raise TypeError("renamed_from: a function for a pattern of names cannot be renamed")
+    return None if address == (queue, name) else address
 
 
 def parse_policy(options: Mapping[str, Any]) -> Policy:

@@ -90,13 +90,14 @@ def job_define(
     functions: list[t.JobFunction],
     program: str | None = None,
     queues: list[str] | None = None,
-    renames: dict[str, tuple[str, str]] | None = None,
+    renames: dict[str, tuple[str, str] | None] | None = None,
 ) -> dict[str, str]:
     """Register all functions of a member of the queue's group, until it leaves. Return the names
     that another owner has defined differently, each with that owner. Schedules also need
     `jobs.submit`. `program` names the worker across deploys, and `queues` are all that it serves:
     its schedules in other queues end once no worker of the caller runs there. `renames` has the
-    former queue and name of each function, and needs `jobs.work` for those queues."""
+    former queue and name of each function, or nil to keep its link, and needs `jobs.work` for
+    those queues."""
 
 
 @Request(
@@ -327,17 +328,6 @@ def queue_show(queue: str) -> t.Queue:
 )
 def queue_definitions(queue: str) -> list[t.JobDefinition]:
     """List the definitions that a queue's workers have registered."""
-
-
-@Request(
-    "job.former_names",
-    PAGE,
-    "cluster.features.jobs.queries:former_names",
-    "jobs.work queue",
-    BOUNDED,
-)
-def job_former_names(queue: str, name: str) -> list[tuple[str, str]]:
-    """List the earlier queues and names of a function, newest first."""
 
 
 @Request(

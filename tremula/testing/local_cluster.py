@@ -39,7 +39,6 @@ from tremula.client.connection.drivers.engine import now
 from tremula.defaults import OPTIONS, variable_of
 from tremula.errors import Closed
 from tremula.jobs.definition import JobDispatcher, is_job
-from tremula.runtime.api.marks import MARK
 from tremula.runtime.interpreter.modules import OWN_PACKAGES
 from tremula.runtime.loading.declarations import is_marked
 from tremula.runtime.project import to_variables
@@ -148,21 +147,13 @@ class LocalCluster:
             else:
                 worker.functions[runnable.name] = function
             for starter in starters_of([function]):
-                groups.add(self._group_of(runnable.queue, starter))
+                groups.add(starter.group)
         for name, worker in queues.items():
             worker.concurrency = _add_concurrency(worker.concurrency, concurrency)
             self._restart(name, worker)
         self._wait_until(
             lambda: groups <= {group["name"] for group in self.client.groups()}, "the worker"
         )
-
-    def _group_of(self, queue: str, starter: Any) -> str:
-        """Return the consumer group that a worker will choose for a workflow with `on`."""
-        former = [*filter(None, [starter.former_address])]
-        former += self.client.request("job.former_names", former[0]) if former else ()
-        existing = {group["name"] for group in self.client.groups()}
-        names = (f"{each}.{name}-start" for each, name in former)
-        return next(filter(existing.__contains__, names), f"{queue}.{getattr(starter, MARK).name}")
 
     def _add_hooks(self, hooks: list[Any]) -> None:
         """Restart `client.hook_worker` with the earlier hooks and these.

@@ -100,7 +100,7 @@ class _WorkerSite(Site):
             for handler in handlers:
                 for starter in starters_of([handler.function]):
                     queue = checked_definition(handler.function).queue  # `--queue` may differ
-                    nursery.start_soon(start_runs, self._open_trio_client(queue), queue, starter)
+                    nursery.start_soon(start_runs, self._open_trio_client(queue), starter)
             await trio.lowlevel.wait_readable(channel)
             nursery.cancel_scope.cancel()
 

@@ -95,6 +95,7 @@ def workflow(
     deadline: Duration | None = None,
     strict_replay: bool = False,
     retry_after_cleanup: bool | None = None,
+    group: str | None = None,
     **options: Any,
 ) -> WorkflowDecorator:
     """Mark a sync or async function of a run and an optional input as a workflow.
@@ -102,7 +103,8 @@ def workflow(
     Each event that matches the pattern `on` starts a run with its content as the input, once for
     each `id(event)`. A run is cancelled `deadline` after its submission. With `strict_replay`, it
     fails if a replay passes other arguments to a recorded step. `retry_after_cleanup` overrides the
-    project's setting of that name. `options` are those of `@job`.
+    project's setting of that name. `group` is the consumer group with which workers read `on`, by
+    default QUEUE.NAME-start. A rename must keep it. `options` are those of `@job`.
     """
     if callable(queue):
         raise TypeError("@workflow needs its parentheses: @workflow() or @workflow(QUEUE)")
@@ -132,6 +134,11 @@ def workflow(
         if on is not None:
             own_name = name or function.__name__
             former = parse_former_address(options.get("renamed_from"), queue, own_name)
+            if former and group is None:
+                raise TypeError(
+                    f"{own_name} is renamed, so it must name the consumer group that has its"
+                    f' position in `on`: add group="{".".join(former)}-start", and keep that'
+                )
             renamed_from = f"{former[1]}-start" if former and former[1] != own_name else None
             mark = hook(
                 on,
@@ -140,7 +147,7 @@ def workflow(
                 renamed_from=renamed_from,
             )
             starter: Any = mark(lambda given: _start(handler, id, given.event))
-            starter.former_address = former
+            starter.group = group or f"{queue}.{own_name}-start"
             handler.__tremula_starter__ = starter
         return handler
 

@@ -87,14 +87,14 @@ def define(
     schedules = {each["name"]: _schedules_of(queue, each) for each in functions}
     if _count_schedules(connection, found.id, schedules) > JOB_SCHEDULES_MAX:
         return Rejection("limit_exceeded", f"a queue has at most {JOB_SCHEDULES_MAX} schedules")
-    given = {name: Address(*each) for name, each in (renames or {}).items()}
-    former = {name: given.get(name) for name in options}
+    given = {name: each and Address(*each) for name, each in (renames or {}).items()}
+    former = {name: given.get(name) for name in options if given.get(name, True)}
     if problem := job_renames.find_conflict(connection, queue, former):
         return malformed(f"job.define: {problem}")
     protected = _protected(connection, found.id, existing, owner)
     refused = _conflicts(list(options), protected)
     accepted = {name: each for name, each in former.items() if name not in refused}
-    job_renames.declare(apply, queue, owner, accepted)
+    job_renames.declare(apply, queue, member, owner, accepted)
     job_definitions.add_worker(
         apply,
         found.id,
@@ -251,6 +251,8 @@ def _validate_renames(renames: Any) -> str | None:
     if not isinstance(renames, dict) or len(renames) > JOB_DEFINITIONS_MAX:
         return "renames: expected a map of job names"
     for name, address in renames.items():
+        if address is None:
+            continue
         if not (isinstance(address, list | tuple) and len(address) == len(Address._fields)):
             return "renames: a former name is [queue, name]"
         for part in (name, *address):

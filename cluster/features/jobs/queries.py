@@ -15,8 +15,7 @@ from cluster.core.server.listings import page_size
 from cluster.features.jobs.permissions import JobAccess
 from cluster.features.stuck import pages
 from hooks.attempts.job_submission import EVENT_TYPE
-from pubsub.group_state import group_tables, job_definitions, job_renames, job_tables
-from pubsub.group_state.job_renames import Address
+from pubsub.group_state import group_tables, job_definitions, job_tables
 from pubsub.job_statistics import INTERVAL_MS
 from pubsub.jobs import listing
 from pubsub.jobs import queues as job_queues
@@ -57,12 +56,6 @@ def definitions(context: ReadContext, queue: str) -> object:
         }
         for each in job_definitions.of_queue(connection, group.id).values()
     ]
-
-
-def former_names(context: ReadContext, queue: str, name: str) -> object:
-    """`job.former_names` -> queues and names, newest first."""
-    found = job_renames.former_addresses(context.machine.connection, Address(queue, name))
-    return [[*each] for each in found]
 
 
 def schedule_problems(context: ReadContext, caller: Caller, queue: str | None) -> object:

@@ -31,15 +31,10 @@ _IN_STATE: Final = "SELECT id, name FROM jobs WHERE group_id = ?1 AND state = {}
 _SAMPLE: Final = " UNION ALL ".join(
     f"SELECT * FROM ({_IN_STATE.format(state, SAMPLED_MAX)})" for state in (READY, HELD, RUNNING)
 )
-_IDLE_STARTERS: Final = f"""
-WITH functions(queue, function) AS (
-    SELECT substr(g.name, {len(QUEUE_PREFIX) + 1}), d.name FROM job_definitions AS d
-    JOIN consumer_groups AS g ON g.id = d.group_id
-    UNION SELECT former_queue, former_name FROM job_renames
-)
-SELECT queue, function, name FROM functions
-CROSS JOIN consumer_groups AS g ON name = queue || '.' || function || '-start'
-WHERE NOT EXISTS(SELECT 1 FROM group_members WHERE group_id = g.id)
+_IDLE_STARTERS: Final = """
+SELECT name FROM competing_groups JOIN consumer_groups AS g ON g.id = group_id
+WHERE name GLOB '*.*-start' AND NOT EXISTS(SELECT 1 FROM group_members WHERE group_id = g.id)
+AND NOT EXISTS(SELECT 1 FROM job_queues WHERE group_id = g.id)
 """
 
 
@@ -55,9 +50,9 @@ def all_reports(connection: apsw.Connection, nodes: Collection[str]) -> Iterator
 def starter_reports(connection: apsw.Connection, lag: Callable[[str], int]) -> Iterator[Report]:
     """Yield the workflows with `on` whose events no worker reads. `lag` counts a group's events."""
     rows: list[Any] = connection.execute(_IDLE_STARTERS).fetchall()
-    for queue, name, group in rows:
+    for (group,) in rows:
         if events := lag(group):
-            yield reports.unstarted_runs(queue, name, group, events)
+            yield reports.unstarted_runs(group, events)
 
 
 class StuckJobs:

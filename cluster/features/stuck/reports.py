@@ -13,14 +13,14 @@ from typing import Any, Final, NamedTuple
 from cluster.core.system.findings import Finding
 from cluster.core.system.terminal import count_of
 
-_CHECKS: Final = {"queue": "jobs", "handler": "handlers", "schedule": "schedules"}
-_SUBJECTS: Final = {"queue": "queue {}", "handler": "{}", "schedule": "{}"}
+_CHECKS: Final = {"queue": "jobs", "group": "jobs", "handler": "handlers", "schedule": "schedules"}
+_SUBJECTS: Final = {"queue": "queue {}", "group": "group {}", "handler": "{}", "schedule": "{}"}
 
 
 class Report(NamedTuple):
-    """The work of one queue, handler or schedule that is stuck for one reason."""
+    """The work of one queue, group, handler or schedule that is stuck for one reason."""
 
-    kind: str  # "queue", "handler" or "schedule"
+    kind: str  # "queue", "group", "handler" or "schedule"
     name: str
     reason: str  # stable, because it is a label of the metric
     amount: int  # of jobs, events, calls, timers or schedules
@@ -52,13 +52,13 @@ def no_worker(queue: str, jobs: int, due: int) -> Report:
     return Report("queue", queue, "no_worker", due, detail, remedy)
 
 
-def unstarted_runs(queue: str, name: str, group: str, events: int) -> Report:
-    detail = f"no worker starts the runs of {name} for {count_of(events, 'event')}"
+def unstarted_runs(group: str, events: int) -> Report:
+    detail = f"no worker starts runs for {count_of(events, 'event')}"
     remedy = (
-        f'Start its worker, give its successor renamed_from="{queue}/{name}", or drop the events:'
+        f'Start its worker, give the renamed workflow group="{group}", or drop the events:'
         f" cluster group delete {quote(group)}"
     )
-    return Report("queue", queue, "unstarted_runs", events, detail, remedy)
+    return Report("group", group, "unstarted_runs", events, detail, remedy)
 
 
 def disabled_function(queue: str, name: str, jobs: int, handler: str) -> Report:

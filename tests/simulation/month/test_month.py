@@ -23,7 +23,7 @@ MUTANTS = [
         ("a_forgotten_hook_keeps_its_calls", switches.forget,
          "call_table.expire_all(", "print(", "remove", "has not failed with CallExpired"),
         ("a_successor_loses_inherited_calls", switches.forget,
-         "heirs.heirs_of(connection, group) or", "", "rename_hook_and_forget", "dead letter"),
+         "heirs.heirs_of(connection, group) or", "", "rename_hook_and_forget", "not reported"),
         ("an_id_is_free_after_a_rename", submitting._submit_renamed,
          "key and job_renames.translate_key(key, addresses, address.name)", "None",
          "roll_back", "has started twice"),

@@ -147,6 +147,28 @@ def test_jobs_leave_a_paused_queue_only_when_it_is_resumed() -> None:
     assert addresses(driver) == [(*new, None)] * 2
 
 
+def test_a_name_from_two_renames_ago_belongs_to_a_new_function() -> None:
+    """No code refers to the old one any more."""
+    driver, second, third = Driver(), ("mail", "b"), ("mail", "c")
+    deploy(driver, "worker", second, OLD)
+    deploy(driver, "worker", third, second)
+    submit(driver, third, "1")
+    deploy(driver, "other", OLD)
+    stop(driver, "worker", third)
+    assert submit(driver, OLD, "1")[1]
+    assert addresses(driver) == [(*third, "c/1"), (*OLD, "send/1")]
+
+
+def test_a_link_outlasts_an_old_worker_and_a_refused_declaration() -> None:
+    """The worker then repeats its request with nil for each former name."""
+    driver, new = Driver(), ("mail", "deliver")
+    deploy(driver, "new", new, OLD)
+    deploy(driver, "older", new)
+    functions = [{"name": "deliver", "options": {}}]
+    assert driver.do("job.define", "mail", "new", functions, None, None, {"deliver": None}) == {}
+    assert job_renames.linked(driver.connection, *new) == [new, OLD]
+
+
 def test_a_node_runs_a_renamed_function() -> None:
     """It takes over the run of a name that it has never had."""
 

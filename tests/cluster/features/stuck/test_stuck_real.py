@@ -74,7 +74,7 @@ async def test_the_events_of_a_workflow_outlast_two_renames(endpoint: str) -> No
         return "shop.one-start" in {each["name"] for each in await client.groups()}
 
     async def is_reported() -> bool:
-        return "no worker starts the runs of one for" in await cli(endpoint, "doctor")
+        return "group shop.one-start: no worker starts runs" in await cli(endpoint, "doctor")
 
     started: list[str] = []
     async with working(endpoint, workflow("shop", name="one", on="orders")(start)) as client:
@@ -85,8 +85,10 @@ async def test_the_events_of_a_workflow_outlast_two_renames(endpoint: str) -> No
         for former, name in (("one", "two"), ("two", "three")):
             await client.publish("orders", b"", key=name)
             await until(is_reported)
-            renamed = workflow("shop", name=name, on="orders", renamed_from=former)(start)
-            async with working(endpoint, renamed):
+            renamed = partial(workflow, "shop", name=name, on="orders", renamed_from=former)
+            with pytest.raises(TypeError, match="must name the consumer group"):
+                renamed()(start)
+            async with working(endpoint, renamed(group="shop.one-start")(start)):
                 await until(lambda name=name: name in started)
 
 

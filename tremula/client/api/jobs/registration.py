@@ -163,18 +163,20 @@ class Registration:
             # An old worker that registers again must not supersede a newer one.
             arguments += [program, queues if self._is_new_code else None]
         problem = None
-        if self._renames:
-            padded = [*arguments, None, None][:_ARGUMENTS_BEFORE_RENAMES]
+        padded = [*arguments, None, None][:_ARGUMENTS_BEFORE_RENAMES]
+        # If one rename is refused, the links that the cluster has must stay.
+        for renames in (self._renames, dict.fromkeys(self._renames)) if self._renames else ():
             try:
-                refused = await self._requesting.request("job.define", [*padded, self._renames])
+                refused = await self._requesting.request("job.define", [*padded, renames])
+                break
             except TremulaError as error:
                 if error.code not in (*_REFUSES_SCHEDULES, *_TOO_OLD):
                     raise
-                problem = str(error)
-        if problem or not self._renames:
+                problem = problem or str(error)
+        else:
             refused = await self._requesting.request("job.define", arguments)
         if problem not in (None, self._rename_problem):
-            text = "renamed_from has no effect in the queue %s until the cluster accepts it: %s"
+            text = "new renames have no effect in the queue %s until the cluster accepts them: %s"
             log.error(text, self._queue, problem)
         self._rename_problem = problem
         return dict(refused)

@@ -10,7 +10,7 @@ import trio
 from tremula.client.api.groups.group import Group
 from tremula.client.api.jobs.handle import error_text, log
 from tremula.client.api.requesting import Requesting
-from tremula.errors import Fenced, TremulaError, UnknownRequest
+from tremula.errors import Fenced, TremulaError
 from tremula.runtime.api.marks import MARK
 from tremula.workflows.attempt import is_temporary
 
@@ -18,33 +18,20 @@ from tremula.workflows.attempt import is_temporary
 def starters_of(functions: Iterable[object]) -> list[Any]:
     """Return the event handlers of those functions that are workflows with `on=`."""
     found = [inspect.getattr_static(each, "__tremula_starter__", None) for each in functions]
-    return [each for each in found if each is not None]
+    starters = [each for each in found if each is not None]
+    by_group = {each.group: each for each in starters}
+    if shared := next((each.group for each in starters if by_group[each.group] is not each), None):
+        raise ValueError(f'two workflows would share the events of "{shared}": give one a `group`')
+    return starters
 
 
-async def _find_group(client: Requesting, queue: str, starter: Any) -> Group:
-    """Return a workflow's consumer group. It keeps a former name, which a rollback needs too."""
-    former = [*filter(None, [starter.former_address])]
-    with suppress(UnknownRequest):  # a cluster of 0.8 knows no earlier names
-        former += await client.request("job.former_names", former[0]) if former else ()
-    for former_queue, name in former:
-        group = Group(client, f"{former_queue}.{name}-start")
-        try:
-            await group.describe()
-        except TremulaError as error:
-            if error.code != "unknown_group":
-                raise
-        else:
-            return group
-    return Group(client, f"{queue}.{getattr(starter, MARK).name}")
-
-
-async def start_runs(client: Requesting, queue: str, starter: Any) -> None:
+async def start_runs(client: Requesting, starter: Any) -> None:
     """Acknowledge each matching event with the effect that starts its run, until cancelled."""
     mark = getattr(starter, MARK)
+    group = Group(client, starter.group)
     version = mark.options.get("version", 0)
     while True:
         try:
-            group = await _find_group(client, queue, starter)
             await group.create(mark.pattern, mode="competing", version=version)
             break
         except TremulaError as error:

@@ -340,9 +340,7 @@ async def work(
         if jobs_max := async_concurrency(concurrency, current_variables()):
             async_limit = AsyncLimit(jobs_max, is_async or executor.is_async)
         worker.define(policies or executor.policies, async_limit=async_limit)
-        tasks = [
-            partial(start_runs, client, queue, each) for each in starters_of(executor.functions)
-        ]
+        tasks = [partial(start_runs, client, each) for each in starters_of(executor.functions)]
         is_simulated = client.settings is None
         runs_callbacks = how.get("callbacks", True) and not is_simulated
         callbacks = started_up(executor.functions, asyncio_access)
