@@ -3,14 +3,15 @@
 Otherwise each call would start just before its deadline, and none would commit. No I/O.
 """
 
-from collections import deque
+from collections import defaultdict, deque
+from statistics import median
 from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.events.partition import Item, KeyQueue
 from hooks.execution.events.states import ItemState, KeyState
 
-_DECAY: Final = 0.1  # how far each quicker call lowers the estimate toward its own time
+_SAMPLES: Final = 5  # the estimate is their median, so one or two slow calls do not change it
 _MARGIN: Final = 2  # a needless skip gives the slot to the next call, but a late start wastes it
 
 
@@ -21,7 +22,8 @@ class Overload:
         self.is_measuring = False  # from the first expiry on
         self._is_handler_overloaded = False
         self._shedding_until_ms = 0  # until then, the queue may be empty only because of skips
-        self._needed_ms: dict[str | None, float] = {}  # by function: from the start to the commit
+        # By function: how long its last calls took from the start to the commit.
+        self._took_ms = defaultdict[str | None, deque[int]](lambda: deque([0] * _SAMPLES, _SAMPLES))
         self._uncommitted: deque[tuple[Item, str | None, int]] = deque()  # with their starts
 
     def record_expiry(self, key: KeyQueue) -> None:
@@ -44,7 +46,7 @@ class Overload:
         delays_keys = self._is_handler_overloaded and has_other_keys
         if not delays_keys and (not key.is_overloaded or key.events[-1] is call):
             return False
-        needed_ms = self._needed_ms.get(_function_of(call, definition), 0)
+        needed_ms = median(self._took_ms[_function_of(call, definition)])
         in_time_ms = now_ms + round(_MARGIN * needed_ms)
         is_late = call.deadline_ms < in_time_ms
         if is_late and delays_keys:
@@ -57,9 +59,7 @@ class Overload:
     def record_commits(self, now_ms: int) -> None:
         while self._uncommitted and self._uncommitted[0][0].state is not ItemState.FINISHED:
             _, function, started_ms = self._uncommitted.popleft()
-            took_ms = now_ms - started_ms
-            needed_ms = self._needed_ms.get(function, 0)
-            self._needed_ms[function] = max(took_ms, needed_ms + _DECAY * (took_ms - needed_ms))
+            self._took_ms[function].append(now_ms - started_ms)
 
 
 def _function_of(call: Item, definition: HandlerDefinition) -> str | None:
