@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import shutil
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -306,6 +307,8 @@ async def test_nearly_full_disks_on_all_nodes_stop_no_node(tmp_path: Path) -> No
             await client.put("leased", b"1", lease=lease)
             for node, disk in zip(cluster.nodes.values(), disks, strict=True):
                 disk.fill(node, DISK_BYTES // 8 + (2 << 20))
+            for name in NAMES:  # they were filled faster than a node allows for between its polls
+                await until(partial(warns_of_disk, cluster, name))
             assert len(await refused(client)) >= 2
             await nothing_else_is_added(client)
             assert await client.get("small") is not None
@@ -326,6 +329,12 @@ async def test_nearly_full_disks_on_all_nodes_stop_no_node(tmp_path: Path) -> No
 
             await until(takes, "writes are taken again")
             assert all(node.running for node in cluster.nodes.values())
+
+
+async def warns_of_disk(cluster: RealCluster, name: str) -> bool:
+    async with cluster.client(name) as client:
+        findings = await client.request("doctor.node")
+    return any(each["check"] == "disk" and each["level"] != "ok" for each in findings)
 
 
 async def nothing_else_is_added(client: Client) -> None:
