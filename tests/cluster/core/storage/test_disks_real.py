@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from cluster.core.machine import state
+from cluster.core.storage.disk_space import POLL_INTERVAL_MIN_S
 from tests.cluster.core.storage.damage import caught_up, corrupt
 from tests.harness.faults.small_disk import DISK_BYTES, small_disk
 from tests.harness.leaders import make_leader, slow_down_elections, stable_leader, status_of
@@ -363,6 +364,8 @@ async def refused(client: Client) -> list[str]:
             await client.put(f"large/{number}", bytes(100_000))
         except DiskFull as error:
             return error.nodes
+        # A disk in memory is filled faster than the rate for which a node's polls are made.
+        await trio.sleep(POLL_INTERVAL_MIN_S)  # sleep: the rate of writes
     raise AssertionError("the disks are full, and everything was taken")
 
 
