@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import trio
 
+from cluster.core.config.server_limits import ServerLimits
 from hooks.configuration.definition import group_name
 from pubsub import groups
 from pubsub.lookup import EventLookup
@@ -259,7 +260,9 @@ class ProgramWriter(RoundsClient[Programs]):
 
     async def _repeat(self, client: Client, call: Call) -> None:
         """Use a call's idempotency key again. The model compares the results."""
-        if not self.workload.has_idempotency_keys:
+        # Sleeping machines can use up the window of a key. One more sleep takes up to a third.
+        has_expired = self.world.time_s() > ServerLimits().idempotency_window_ms / 1000 / 2
+        if has_expired or not self.workload.has_idempotency_keys:
             return
         was_settled = call in self.workload.settled
         outcome = await self._call(client, call)
