@@ -1,10 +1,10 @@
-"""Compare the rates of Python hooks with 0.6 and 0.7, and those of a worker with the nodes'.
+"""Compare the rates of Python hooks with 0.6 to 0.8, and those of a worker with the nodes'.
 
     ./dev bench hooks
 
-Each rate is timed from the first publish until the cluster has recorded all completions. The four
+Each rate is timed from the first publish until the cluster has recorded all completions. The five
 clusters take turns, and those that are not measured are idle. Further scenarios measure what is
-served beside failing keys and under overload. See README.md.
+served beside failing keys or an import, and under overload. See README.md.
 """
 
 import time
@@ -79,7 +79,7 @@ TRACED = Workload("total", 5_000, target=0.8, keys=1, is_batched=False)  # and w
 UNSAMPLED = f"00-{'1' * 32}-{'2' * 16}-00"
 WORKER_TARGET = 0.7
 BACKLOG = Workload("batch", 20_000)
-RELEASES = {"0.6": 13, "0.7": 14}  # with their entry versions
+RELEASES = {"0.6": 13, "0.7": 14, "0.8": 15}  # with their entry versions
 
 TROUBLED_HOOKS = """
 import time
@@ -93,8 +93,10 @@ def mixed(context):
 def busy_key(context): time.sleep(0.1)
 @hook("busy_handler", concurrency=1, partitions=1)
 def busy_handler(context): time.sleep(0.1)
+@hook("imported")
+def imported(context): time.sleep(0.01 if context.key.startswith("import") else 0)
 """
-TROUBLED_NAMES = ("mixed", "busy_key", "busy_handler")
+TROUBLED_NAMES = ("mixed", "busy_key", "busy_handler", "imported")
 HEALTHY = Workload("mixed", 10_000, target=0.8)
 FAILING = Workload("mixed", 5_000, keys=5_000, prefix="failing")
 HEALTHY_S_MAX = 30  # a round ends then, even if the handler has stalled
@@ -102,6 +104,11 @@ ARRIVALS_PER_S = (15, 100)
 CALL_TIMEOUT_S = 2
 OVERLOAD_S = 7  # first to fill the queue until calls expire, and then to count
 SERVED_TARGET = 8
+IMPORTS = {  # with the seconds from their end until the calls begin
+    "import of 100,000": (Workload("imported", 100_000, keys=5_000, prefix="import"), 0),
+    "import of a million": (Workload("imported", 1_000_000, keys=1_000_000, prefix="import"), 30),
+}
+CALLS_BESIDE_IMPORT = 200  # twenty a second, each on a new key
 
 
 async def publish_events(client: TrioClient, workload: Workload) -> int:
@@ -145,7 +152,7 @@ async def wait_handled(client: TrioClient, name: str, newest: int) -> None:
     async def has_no_lag() -> bool:
         (row,) = await client.hooks.metrics(name)
         assert not row["dead_letters"]
-        return not row["lag"]
+        return row["lag"] <= 1  # an estimate is never 0, until the idle floors have advanced
 
     await client.hooks.wait(name, newest, timeout="5m")  # counting a long backlog is expensive
     await until(has_no_lag)
@@ -263,6 +270,29 @@ async def overload(handler: str, keys: int, client: TrioClient) -> None:
         print(f"{title}: {served:.1f}/s", flush=True)
 
 
+async def call_beside_import(workload: Workload, pause_s: int, client: TrioClient) -> None:
+    took_s: list[float] = []
+
+    async def call(key: str) -> None:
+        began = time.monotonic()
+        with suppress(CallExpired):
+            await client.call(workload.topic, key=key, timeout="5s")
+            took_s.append(time.monotonic() - began)
+
+    await publish_events(client, workload)
+    await trio.sleep(pause_s)
+    async with trio.open_nursery() as nursery:
+        for number in range(CALLS_BESIDE_IMPORT):
+            nursery.start_soon(call, f"idle{number}")
+            await trio.sleep(0.05)
+    print(
+        f"calls beside {workload.events:,} events (target 1 s): {len(took_s)} of"
+        f" {CALLS_BESIDE_IMPORT} served, median {median(took_s or [0]):.3f} s,"
+        f" longest {max(took_s, default=0):.3f} s",
+        flush=True,
+    )
+
+
 async def run_troubled(folder: Path, scenario: Callable[[TrioClient], Awaitable[None]]) -> None:
     async def has_joined() -> bool:
         with suppress(Rejected):  # a group does not exist yet
@@ -319,6 +349,7 @@ async def measure(folder: Path, rounds: int, only: str) -> None:
         "failing keys": partial(compare_failing, rounds),
         "busy_key": partial(overload, "busy_key", 1),
         "busy_handler": partial(overload, "busy_handler", 1_000),
+        **{name: partial(call_beside_import, *each) for name, each in IMPORTS.items()},
     }
     for name, scenario in scenarios.items():
         if only in name:

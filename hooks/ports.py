@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import apsw
 
 from hooks.system_ports import Spawn as Spawn
+from pubsub.index.event_query import Filter, MatchPage
 from tremula.events.event import Event
 from tremula.runtime.api.context import Log
 from tremula.runtime.api.delivery import Delivery
@@ -151,6 +152,9 @@ class ClusterPort(Keys, Protocol):
 
     def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
         """Read committed events from the local log without waiting, skipping deleted ones."""
+
+    def find_event(self, wanted: Filter, first: int, last: int) -> MatchPage:
+        """Search a range of revisions for the first match, for at most a few milliseconds."""
 
     @property
     def is_leader(self) -> bool:

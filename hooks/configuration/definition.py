@@ -297,6 +297,14 @@ class HandlerDefinition:
         return self.queue is None or self.submits_jobs
 
     @property
+    def calls_pass_events(self) -> bool:
+        """Whether a call may start before older events of other keys. Hot path.
+
+        With one slot, which one order implies, programs may rely on the order across keys.
+        """
+        return self.concurrency > 1
+
+    @property
     def hands_over_keys(self) -> bool:
         """Whether two members can work in one partition while it moves (docs/adr/0109)."""
         return (

@@ -19,7 +19,6 @@ The service guarantees the following:
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Final
 
 import trio
 
@@ -34,7 +33,7 @@ from hooks.execution.membership.lane import Lane
 from hooks.execution.membership.lanes import Lanes
 from hooks.execution.membership.on_demand import OnDemandLanes, expects_large_fan_out
 from hooks.execution.membership.registration import Registrar
-from hooks.execution.membership.roster import ActiveConfig, NodeInfo, missing_types
+from hooks.execution.membership.roster import ActiveConfig, NodeInfo, missing_types, taken_names
 from hooks.execution.membership.session import MemberSession
 from hooks.execution.membership.wait_reports import report_waits
 from hooks.execution.reading.filters import Filters, Router
@@ -48,15 +47,12 @@ from hooks.execution.work.long_waits import STALLED, has_stall
 from hooks.jobs.workers import Workers
 from hooks.limits import DEFAULT_LIMITS, ERASURE_PAUSE_MS, HookLimits
 from hooks.ports import ClusterPort
-from hooks.replicated import registrations, worker_hooks
+from hooks.replicated import registrations
 from hooks.routing import Decision, RoutingVerdict
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
 from pubsub import groups
 from tremula.events.topics import Pattern
 from tremula.runtime.api.delivery import Delivery
-
-_NAME_TAKEN: Final = "this name belongs to a webhook or an owner: rename the handler in its file"
-_NAME_OF_WORKERS: Final = "workers own this name: rename it, or use `cluster hook release`"
 
 
 class HookService:
@@ -371,6 +367,8 @@ class HookService:
         for work in works:
             if not self._stopping and (feed := self._reader.key_feeds.get(work)):
                 feed.poll(now_ms)
+            elif not self._stopping and (due_ms := self._reader.look_ahead(work, now_ms)):
+                agenda.add_at(lanes.by_name[work.definition.name], due_ms)
             work.wake(now_ms)
         self._may_start = may_start and self.session.is_valid()
         if self._may_start:
@@ -442,6 +440,8 @@ class HookService:
             waiting = problems_of(self.handlers, self.runners)
             registrar.set_problems(problems | waiting | self._lanes.problems)
         self._poll_groups()
+        for work in self._reader.lookaheads:  # nothing else may wake it for a call
+            self._lanes.agenda.add(self._lanes.by_name[work.definition.name])
         self._announce_change()
 
     def _may_read(self) -> bool:
@@ -477,12 +477,8 @@ class HookService:
         self.changed = trio.Event()
 
     def _collect_handlers(self) -> tuple[HandlerDefinition, ...]:
-        taken = self.webhooks.taken_names()
-        self._name_problems = {f"handler {name}": _NAME_TAKEN for name in taken}
-        for each in self._own_handlers:
-            if worker_hooks.excludes_nodes(self.port.connection, each.name, each.pattern.text):
-                self._name_problems[f"handler {each.name}"] = _NAME_OF_WORKERS
-                taken.append(each.name)
+        taken = taken_names(self.port.connection, self._own_handlers, self.webhooks.taken_names())
+        self._name_problems = {f"handler {name}": reason for name, reason in taken.items()}
         own = (handler for handler in self._own_handlers if handler.name not in taken)
         return (*own, *self.webhooks.resident())
 

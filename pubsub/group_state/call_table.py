@@ -81,6 +81,12 @@ def find_waiting(connection: apsw.Connection, call_id: int) -> tuple[str, int, b
     return found
 
 
+def list_waiting(connection: apsw.Connection, after: int, limit: int) -> list[Any]:
+    """Return the id and the handler of the next calls that have not ended, oldest first."""
+    query = "SELECT id, handler FROM calls WHERE id > ? AND status IS NULL ORDER BY id LIMIT ?"
+    return connection.execute(query, (after, limit)).fetchall()
+
+
 def deadline_ms(connection: apsw.Connection, call_id: int) -> int:
     """Return when a waiting call expires, on the steady clock."""
     return int(connection.execute("SELECT due_ms FROM calls WHERE id = ?", (call_id,)).get)

@@ -12,6 +12,8 @@ runs then is *overdue*: it has no due time, and no others wait for it.
 A function may work for long before it reads the key, and that work can overlap. So once a member
 runs, its turn lasts only for a *head start*: long enough to commit before the next member reads.
 The head start grows with each loss. A member that has reserved the key gets its whole turn.
+
+Each tenant has its own queue for a key. These *siblings* pass one turn around.
 """
 
 from collections.abc import Iterable
@@ -51,6 +53,8 @@ CREATE INDEX IF NOT EXISTS conflict_queues_by_due ON conflict_queues(due_ms)
     WHERE due_ms IS NOT NULL;
 CREATE INDEX IF NOT EXISTS conflict_queues_blocked ON conflict_queues(key_digest)
     WHERE is_waiting AND due_ms IS NOT NULL;
+CREATE INDEX IF NOT EXISTS conflict_queues_in_turn ON conflict_queues(key_digest)
+    WHERE due_ms IS NOT NULL;
 CREATE INDEX IF NOT EXISTS conflict_queues_overdue ON conflict_queues(key_digest)
     WHERE NOT is_waiting AND due_ms IS NULL;
 """
@@ -58,10 +62,13 @@ IS_MEMBER: Final = "EXISTS(SELECT 1 FROM conflict_queues WHERE job = jobs.id)"
 WHOLE_JOB: Final = ""
 """In place of a step's name."""
 _QUEUE: Final = "key_digest, group_id, priority, is_slow"
+_IS_QUEUED: Final = "(is_waiting OR due_ms NOT NULL)"
 _IN_ORDER: Final = (
-    f"conflict_queues WHERE ({_QUEUE}) = (?, ?, ?, ?) AND (is_waiting OR due_ms NOT NULL)"
-    " ORDER BY job, step"
+    f"conflict_queues WHERE ({_QUEUE}) = (?, ?, ?, ?) AND {_IS_QUEUED} ORDER BY job, step"
 )
+_TENANTS_SINCE: Final = 16  # entry version
+_DIGEST_BYTES: Final = 16
+_AFTER_ALL: Final = b"\xff" * (2 * _DIGEST_BYTES)  # sorts after the rest of any `key_digest`
 _HEAD_START_MS_MIN: Final = 5
 """Passing a turn on also takes two commits, so slow disks and links need no allowance."""
 _HEAD_START_GROWTH: Final = 4
@@ -78,17 +85,44 @@ class Member(NamedTuple):
 class ConflictQueue(NamedTuple):
     """A key has several, so that no job waits behind paused, less urgent or slow ones."""
 
-    key_digest: bytes  # of the key, or of the start of the range, which may be erased
+    # Of the key, or of the start of the range, which may be erased. For a tenant, a digest of the
+    # other fields and one of its name follow, so that siblings are neighbours in the indexes.
+    key_digest: bytes
     group_id: int
     priority: int
     is_slow: bool
 
+    @property
+    def without_tenant(self) -> "ConflictQueue":
+        return self._replace(key_digest=self.key_digest[:_DIGEST_BYTES])
+
+    @property
+    def sibling_prefix(self) -> bytes:
+        """The start of `key_digest` in the queues of all tenants."""
+        fields = f"{self.group_id} {self.priority} {self.is_slow:d}"
+        return self.key_digest[:_DIGEST_BYTES] + _digest(fields)
+
 
 def queue_for(apply: Apply, member: Member, key: str, *, is_slow: bool) -> ConflictQueue:
     """Return the queue in which a running job or step would wait for a key."""
-    query = "SELECT group_id, priority FROM jobs WHERE id = ?"
-    group_id, priority = apply.connection.execute(query, (member.job,)).get
-    return ConflictQueue(_digest(key), group_id, priority, is_slow)
+    query = "SELECT group_id, priority, tenant FROM jobs WHERE id = ?"
+    group_id, priority, tenant = apply.connection.execute(query, (member.job,)).get
+    queue = ConflictQueue(_digest(key), group_id, priority, is_slow)
+    if tenant is None or apply.version < _TENANTS_SINCE:
+        return queue
+    return queue._replace(key_digest=queue.sibling_prefix + _digest(tenant))
+
+
+def has_turn_before(apply: Apply, holder: int, member: Member) -> bool:
+    """Return whether a newer job goes first, because its tenant has the turn."""
+    if apply.version < _TENANTS_SINCE:
+        return False
+    query = (
+        "SELECT 1 FROM conflict_queues JOIN jobs AS own ON own.id = job, jobs AS other"
+        " WHERE job = ? AND NOT is_waiting AND other.id = ? AND other.tenant IS NOT own.tenant"
+        " AND (other.group_id, other.priority) = (own.group_id, own.priority) LIMIT 1"
+    )
+    return bool(apply.connection.execute(query, (holder, member.job)).get)
 
 
 def join(
@@ -108,6 +142,8 @@ def join(
         apply.wakeups.leader_work += 1
     oldest = execute(f"SELECT job, step FROM {_IN_ORDER} LIMIT 1", queue).get
     is_behind = oldest is not None and oldest < member
+    if not is_behind and (blocked_ms or tuple(previous) != queue):  # a loser keeps its turn
+        is_behind = bool(_siblings_in_turn(apply, queue) - {queue.key_digest})
     must_wait = is_behind or blocked_ms > 0
     due_ms = None if is_behind else apply.steady_ms + (blocked_ms or turn_ms)
     head_start_ms = min(head_start_ms, turn_ms) if must_wait else turn_ms
@@ -117,6 +153,8 @@ def join(
     )
     if previous and tuple(previous) != queue:
         _start_oldest(apply, ConflictQueue(*previous))
+    elif is_behind and apply.version >= _TENANTS_SINCE and not _siblings_in_turn(apply, queue):
+        _start_oldest(apply, queue)  # it had the only turn
     return must_wait
 
 
@@ -178,18 +216,22 @@ def leave(apply: Apply, member: Member, updated: Iterable[str] | None = None) ->
     queue = ConflictQueue(*columns)
     if was_waiting and member.step != WHOLE_JOB:  # its run has ended, but may be retried
         apply.jobs.resume_step(*member)
-    has_updated = queue.key_digest in map(_digest, updated or ())
+    key_digest = queue.without_tenant.key_digest
+    has_updated = key_digest in map(_digest, updated or ())
     if has_updated:
         execute(
             "UPDATE conflict_queues INDEXED BY conflict_queues_overdue"
             " SET overtaken = overtaken + 1"
-            " WHERE key_digest = ? AND NOT is_waiting AND due_ms IS NULL AND overtaken < 2",
-            (queue.key_digest,),
+            " WHERE key_digest BETWEEN ? AND ? AND NOT is_waiting AND due_ms IS NULL"
+            " AND overtaken < 2",
+            _with_prefix(key_digest),
         )
     if was_waiting or updated is None or (has_updated and overtaken < 2):
         _start_oldest(apply, queue)
     else:
         _start_next(apply, queue, count=2, among=JOBS_DUE_MAX)
+        if (sibling := _next_sibling(apply, queue)) != queue:
+            _start_next(apply, sibling, count=1, among=JOBS_DUE_MAX)
     return str(source)
 
 
@@ -197,8 +239,8 @@ def on_released(apply: Apply, keys: Iterable[str]) -> None:
     """Start the turns that have waited for the reservations of these keys."""
     rows: list[Any] = apply.connection.executemany(
         "SELECT job, step FROM conflict_queues INDEXED BY conflict_queues_blocked"
-        " WHERE key_digest = ? AND is_waiting AND due_ms IS NOT NULL",
-        [(_digest(key),) for key in set(keys)],
+        " WHERE key_digest BETWEEN ? AND ? AND is_waiting AND due_ms IS NOT NULL",
+        [_with_prefix(_digest(key)) for key in set(keys)],
     ).fetchall()
     for row in sorted(rows):
         _start(apply, Member(*row))
@@ -249,7 +291,42 @@ def process_due(apply: Apply, steady_ms: int) -> int:
 
 
 def _start_oldest(apply: Apply, queue: ConflictQueue) -> None:
-    _start_next(apply, queue, count=1, among=1)
+    """Pass the turn on to the next tenant's oldest member, unless a tenant still has it."""
+    sibling = _next_sibling(apply, queue)
+    in_turn = set() if sibling == queue else _siblings_in_turn(apply, queue)
+    if not in_turn:
+        _start_next(apply, sibling, count=1, among=1)
+
+
+def _next_sibling(apply: Apply, queue: ConflictQueue) -> ConflictQueue:
+    """Return the next queue with members, in a cycle that ends with `queue` itself."""
+    if apply.version < _TENANTS_SINCE:
+        return queue
+    first, last = _with_prefix(queue.sibling_prefix)
+    query = (
+        "SELECT key_digest FROM conflict_queues WHERE key_digest > ? AND key_digest < ?"
+        f" AND {_IS_QUEUED} ORDER BY key_digest LIMIT 1"
+    )
+    execute = apply.connection.execute
+    digest = execute(query, (max(first, queue.key_digest), last)).get
+    if digest is None and queue != queue.without_tenant:
+        if execute(f"SELECT 1 FROM {_IN_ORDER} LIMIT 1", queue.without_tenant).get:
+            return queue.without_tenant
+        digest = execute(query, (first, last)).get
+    return queue._replace(key_digest=digest or queue.key_digest)
+
+
+def _siblings_in_turn(apply: Apply, queue: ConflictQueue) -> set[bytes]:
+    """Return the `key_digest` of each queue, among this and its siblings, that has a turn."""
+    if apply.version < _TENANTS_SINCE:
+        return set()
+    rows = apply.connection.execute(
+        "SELECT DISTINCT key_digest FROM conflict_queues INDEXED BY conflict_queues_in_turn"
+        " WHERE key_digest BETWEEN ? AND ? AND due_ms IS NOT NULL"
+        " AND (group_id, priority, is_slow) = (?, ?, ?)",
+        (*_with_prefix(queue.without_tenant.key_digest), *queue[1:]),
+    )
+    return {digest for (digest,) in rows}
 
 
 def _start_next(apply: Apply, queue: ConflictQueue, *, count: int, among: int) -> None:
@@ -291,4 +368,8 @@ def _resume_job(apply: Apply, job_id: int) -> bool:
 
 
 def _digest(key: str) -> bytes:
-    return sha256(key.encode()).digest()[:16]
+    return sha256(key.encode()).digest()[:_DIGEST_BYTES]
+
+
+def _with_prefix(prefix: bytes) -> tuple[bytes, bytes]:
+    return prefix, prefix + _AFTER_ALL

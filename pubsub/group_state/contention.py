@@ -97,7 +97,9 @@ def validate(
     if has_reservations:
         for key in read_sets.written_keys(writes) or ():
             for holder in sorted(reservations.holders(apply.connection, key, apply.elapsed_ms)):
-                if holder.revision < revision:
+                if holder.revision < revision or (
+                    member and conflict_queues.has_turn_before(apply, holder.revision, member)
+                ):
                     if member is not None:
                         _wait_for(apply, member, key, holder, check_args)
                     detail = f'the key "{key}" is reserved for an older transaction'

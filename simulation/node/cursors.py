@@ -24,11 +24,14 @@ from cluster.core.machine.operations import MEMBERSHIP
 from cluster.core.raft.log import LogEntry
 from hooks.configuration.definition import NODE_SEPARATOR, group_name, handler_of
 from pubsub.consumer_groups.idle_floors import Idle
+from pubsub.group_state import call_table
 from pubsub.group_state.group_tables import ACTIVE
 from pubsub.group_state.heirs import heirs_of
+from pubsub.log import event_at
 from simulation.node.competing import CompetingState, Settlement, check_competing, read_competing
 from simulation.node.sleepers import SleeperChecker, check_no_event
 from simulation.violation import Violation
+from tremula.events.addressing import CALLED
 from tremula.values.rejection import Rejection
 
 # An entry is decoded only if its bytes contain one of these, or if it changes the members.
@@ -39,6 +42,7 @@ _OPERATIONS = (
     b"hook.enable",
     b"hook.forget",
     b"hook.deploy",
+    b"hook.calls_ended",
 )
 _ROWS = """
 SELECT g.id, g.name, g.token, completed, dead, partition, p.token, owner, floor,
@@ -96,6 +100,7 @@ class GroupChanges(NamedTuple):
     removed_members: frozenset[str]  # removed members, whose own groups are removed too
     advances: list[tuple[int, Idle]]  # to which revision, for which reader
     defined: frozenset[str] = frozenset()  # groups of handlers, which a deploy may rebuild
+    ended_calls: Sequence[tuple[str, int, list[int]]] = ()  # with their group and partition
 
 
 class CursorChecker:
@@ -121,6 +126,8 @@ class CursorChecker:
             step = step_of(entries)
             for to, reader in step.advances:
                 check_no_event(connection, reader.group, reader.pattern, reader.after, to)
+            for revision in (each for *_, revisions in step.ended_calls for each in revisions):
+                _check_ended_call(connection, revision)
             # A group of hooks also hands positions back to the hooks that leave it.
             heirs = (heirs_of(connection, name) for name in step.defined)
             step = step._replace(defined=step.defined.union(*heirs))
@@ -167,6 +174,7 @@ def step_of(entries: Sequence[LogEntry]) -> GroupChanges:
     settlements: list[tuple[str, Settlement]] = []
     skips: list[tuple[str, int]] = []
     advances: list[tuple[int, Idle]] = []
+    ended_calls: list[tuple[str, int, list[int]]] = []
     for name, args in _operations(entries):
         if name in ("group.seek", "group.remove"):
             moves.append(args[0])
@@ -183,6 +191,8 @@ def step_of(entries: Sequence[LogEntry]) -> GroupChanges:
             skips.append((args[0], args[1]))
         elif name == "group.advance":
             advances += [(args[0], Idle(*reader)) for reader in args[1]]
+        elif name == "hook.calls_ended":
+            ended_calls.append((args[0], args[1], args[2]))
     return GroupChanges(
         frozenset(moves),
         claims,
@@ -191,7 +201,14 @@ def step_of(entries: Sequence[LogEntry]) -> GroupChanges:
         _removed_members(entries),
         advances,
         frozenset(defined),
+        ended_calls,
     )
+
+
+def _check_ended_call(connection: apsw.Connection, revision: int) -> None:
+    event = event_at(connection, revision)
+    if (event and event.topic != CALLED) or call_table.find_waiting(connection, revision):
+        raise Violation(f"the completion of event {revision} is forgotten, and it could run again")
 
 
 def _removed_members(entries: Iterable[LogEntry]) -> frozenset[str]:
@@ -259,7 +276,8 @@ def _check_group(before: GroupColumns, after: GroupColumns, step: GroupChanges) 
         valid += _advances(step, name, before.partitions[number], valid)
         if not (moved or before.is_unstored or after.is_unstored):
             where = f"{name}/{number}"
-            _check_partition(where, before.partitions[number], partition, valid, skipped=skipped)
+            is_edited = skipped or any(each[:2] == (name, number) for each in step.ended_calls)
+            _check_partition(where, before.partitions[number], partition, valid, skipped=is_edited)
     if not moved and not honoured and after.counts != before.counts:
         raise Violation(f"group {name} counts {after.counts}, all checkpoints were fenced")
 

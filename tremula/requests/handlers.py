@@ -233,6 +233,13 @@ def hook_retrying(group: str, revisions: list[Count]) -> None:
     """Record that the `retry_for` of these events has begun."""
 
 
+@Request(
+    "hook.calls_ended", INTERNAL, "hooks.replicated.passed_calls:forget", "", BOUNDED, since=16
+)
+def hook_calls_ended(group: str, partition: Count, revisions: list[Count]) -> None:
+    """Forget the completions of calls that have passed a backlog, and have ended."""
+
+
 @Request("hook.lost", INTERNAL, "hooks.replicated.key_outcomes:record_loss", "", BOUNDED, since=14)
 def hook_lost(group: str, revisions: list[Count], was_alone: bool) -> None:
     """Record that a worker was lost while it ran these events."""

@@ -8,7 +8,7 @@ The task follows the log in slices of under a millisecond, or two when it flushe
 Writers and consumers have priority: under heavy load it waits until it lags by
 INDEX_LAG_EVENTS_MAX, and under any load it uses a tenth of the time. The write path only reports
 runs of events with the same terms, as in most streams, so that those need not be read again.
-Queries scan whatever is not indexed yet.
+Queries scan whatever is not indexed yet. Only a call that waits for one makes the task hurry.
 
 The file is derived data, so no problem with it stops a node. It is rebuilt if it is missing or
 corrupt, or belongs to another cluster, format or log. After a disk error the task retries later.
@@ -26,6 +26,7 @@ import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing, suppress
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -45,7 +46,7 @@ from pubsub import log
 from pubsub.apply import Terms
 from pubsub.index import event_index, event_query
 from pubsub.index.event_merge import Merger
-from pubsub.index.event_query import IndexPart
+from pubsub.index.event_query import Filter, IndexPart, MatchPage
 from pubsub.index.event_terms import RecentIndex
 from pubsub.log import Columns
 from tremula.events import ancestry
@@ -60,6 +61,8 @@ RETRY_S: Final = 5.0  # after a disk error, or a blocked checkpoint
 SLICE_S: Final = 0.0003  # then requests that arrived meanwhile are served
 STEPS_MAX: Final = 4  # per slice, in case the clock does not advance
 STEP_EVENTS: Final = 256  # half a millisecond where they have little in common
+AWAITED_STEPS: Final = 32  # per slice while a call waits: about as long as a turn of the hooks
+FIND_EVENTS_MAX: Final = 1_024  # that `find_first` examines: about 2 ms
 CHECKPOINT_BYTES: Final = 4 * 1024 * 1024  # written since the last one
 CACHE_BYTES: Final = 4 * 1024 * 1024
 SHARED_TERM_RANGES_MAX: Final = 256  # remembered ranges of events with the same terms
@@ -161,6 +164,7 @@ class EventIndex:
         self._is_written_to = False  # entries were applied since the last slice
         self._polled_at = 0.0
         self._polled_traffic = 0
+        self._is_awaited = False  # a call waits for it to catch up
         self._is_heavy = False  # the traffic at the last poll
         self._changed = trio.Event()
         self._turn = trio.Lock()  # held by `run`, or during a pause
@@ -276,6 +280,23 @@ class EventIndex:
             self.report_error(error)
             return IndexView([], None)
 
+    def find_first(
+        self, applied: apsw.Connection, wanted: Filter, first: int, last: int
+    ) -> MatchPage:
+        """Search briefly on the event loop. If that is not enough, the index stops yielding."""
+        query = partial(
+            event_query.query, applied, wanted=wanted, low=first, high=last,
+            limit=1, bytes_max=1, examined_max=FIND_EVENTS_MAX,
+        )  # fmt: skip
+        try:
+            is_usable = self.is_open and self._view is not None
+            page = query(event_query.sources(self._connection, self._view) if is_usable else [])
+        except apsw.Error as error:
+            page = query([])  # this raises again unless the index is at fault
+            self.report_error(error)
+        self._is_awaited |= not page.events and page.next_revision is not None
+        return page
+
     def report_error(self, error: apsw.Error) -> None:
         """Handle a reader's error. Without the index, results are the same but slower."""
         if isinstance(storage_error(str(self.path), error), CorruptState):
@@ -351,6 +372,10 @@ class EventIndex:
             await trio.sleep(pause_s)
             late_s = trio.current_time() - started - pause_s
             is_busy = self._has_heavy_traffic() or late_s > BUSY_LATE_S
+            self._is_awaited &= self.lag > STEP_EVENTS
+            if self._is_awaited and self.may_grow():
+                await self._catch_up()
+                continue
             if not self.may_grow() or (is_busy and self.lag <= INDEX_LAG_EVENTS_MAX):
                 await trio.sleep(POLL_INTERVAL_S)
                 continue
@@ -365,6 +390,14 @@ class EventIndex:
                 pause_s = max(PAUSE_S, (trio.current_time() - started) / BUSY_SHARE)
             if self._written_bytes >= CHECKPOINT_BYTES:
                 await self._checkpoint_if_due()
+
+    async def _catch_up(self) -> None:
+        """Index a larger slice, whatever the load."""
+        for _ in range(AWAITED_STEPS):
+            if self._has_work():
+                self._step()
+        if self._written_bytes >= CHECKPOINT_BYTES:
+            await self._checkpoint_if_due()
 
     async def _checkpoint_if_due(self) -> None:
         if trio.current_time() >= self.checkpoints.retry_at:

@@ -44,10 +44,14 @@ class Guard:
     def of(cls, port: ClusterPort, notice: Event) -> "Guard | None":
         """Return the guard of an addressed event, if it has one."""
         if notice.topic == CALLED:
-            deadline_ms = port.monotonic_ms() + notice.data[CarrierData.TIMEOUT_MS]
-            return cls(port, notice.revision, is_call=True, deadline_ms=deadline_ms)
+            return cls.of_call(port, notice)
         fired = fired_revision(notice)
         return None if fired is None else cls(port, fired, is_call=False)
+
+    @classmethod
+    def of_call(cls, port: ClusterPort, call: Event) -> "Guard":
+        deadline_ms = port.monotonic_ms() + call.data[CarrierData.TIMEOUT_MS]
+        return cls(port, call.revision, is_call=True, deadline_ms=deadline_ms)
 
     def is_current(self) -> bool:
         """Return whether its outcome may still commit, as far as this node knows. Hot path."""
@@ -85,6 +89,11 @@ class Guard:
             result = writes[-1].arguments[1:]
             writes = writes[:-1]
         return (*reads, Effect(calls.FINISH_CALL, (self.revision, *result)), *writes)
+
+
+def has_ended(port: ClusterPort, event: Event) -> bool:
+    """Return whether an event is a call that the cluster has ended, so that it can never commit."""
+    return event.topic == CALLED and not call_table.find_waiting(port.connection, event.revision)
 
 
 def refusal(reason: str) -> Failed:

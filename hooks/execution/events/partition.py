@@ -8,10 +8,11 @@ state of an event. `scheduling/README.md` describes the states, and `work/foldin
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import islice
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.events.conflict import Conflict
-from hooks.execution.events.guards import Guard
+from hooks.execution.events.guards import Guard, refusal
 from hooks.execution.events.states import (
     FINISHED,
     GONE,
@@ -23,6 +24,7 @@ from hooks.execution.events.states import (
     KeyState,
 )
 from hooks.execution.events.survivors import Survivor
+from hooks.limits import SNOOZED_EVENT_BYTES
 from hooks.replicated import attempt_log
 from pubsub.group_state.handovers import Handover, checksum_of
 from tremula.effects import Effect
@@ -33,6 +35,8 @@ from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed
 from tremula.values.encoding import keep_tail
 
+_REMOVED: Final = refusal("retention has removed this event while it waited")
+
 
 class Item:
     """An in-flight event."""
@@ -42,6 +46,7 @@ class Item:
     __slots__ = (
         "__dict__",
         "attempt",
+        "buffered_bytes",
         "delivery",
         "effects",
         "effects_bytes",
@@ -55,6 +60,8 @@ class Item:
         "stop",
     )
 
+    # Set if its payload did not fit into the buffer. It is then in memory only during attempts.
+    reload: Callable[[int], Delivery | None] | None = None
     guard: Guard | None = None  # set if the event is a call or a timer
     error: str | None = None  # set if the event failed permanently
     failures: tuple[Failure, ...] = ()  # failed attempts, if the cluster stores them
@@ -94,7 +101,8 @@ class Item:
         self.revision = delivery.revision
         self.queue = queue  # while it is unfinished
         self.key = queue.name  # the ordering key
-        self.size_bytes = delivery.event.size_bytes
+        self.size_bytes = size = delivery.event.size_bytes
+        self.buffered_bytes = size if size > SNOOZED_EVENT_BYTES else 0  # see `work/buffer.py`
         self.partition = queue.partition
         self.state = QUEUED
         self.attempt = 1 if delivery.fact is None else 1 + delivery.failures  # running or next
@@ -119,6 +127,11 @@ class Item:
     def defers(self) -> bool:
         """See `Conflict.defers`."""
         return self.conflict is not None and self.conflict.defers
+
+    @property
+    def may_lose(self) -> bool:
+        """Whether it is a transaction that no reservation protects."""
+        return self.conflict is not None and (self.conflict.is_slow or self.conflict.is_hopeless)
 
     @property
     def is_unstarted(self) -> bool:
@@ -148,6 +161,29 @@ class Item:
     def is_obsolete(self) -> bool:
         """Whether it is a call that has ended, or a timer that was replaced or cancelled."""
         return self.guard is not None and not self.guard.is_current()
+
+    def function_in(self, definition: HandlerDefinition) -> str | None:
+        """Return the function of a `HookGroup` that handles it, or None for another handler."""
+        assert self.delivery is not None, "it is not finished"
+        return definition.function_of(self.delivery.topic)
+
+    def read(self) -> Delivery | None:
+        """Return its delivery with the payload, unless retention has removed that."""
+        if self.reload is None or (self.delivery and self.delivery.event.data):
+            return self.delivery
+        return self.reload(self.revision)
+
+    def load(self) -> bool:
+        """Keep the payload until `unload`. If it is gone, return False and let the event fail."""
+        if (delivery := self.read()) is None:
+            self.failure = _REMOVED
+            return False
+        self.delivery = delivery
+        return True
+
+    def unload(self) -> None:
+        if self.reload is not None and self.delivery is not None:
+            self.delivery = self.delivery._replace(event=self.delivery.event._replace(data=()))
 
     def move_to(self, state: ItemState) -> None:
         assert state in TRANSITIONS[self.state], f"an event cannot go from {self.state} to {state}"
@@ -179,8 +215,6 @@ class KeyQueue:
     # Only rarely used fields default to class attributes, which are slower to read.
     due_ms = INTEGER_MAX  # when its wait ends
     has_snoozed = False  # it is repeating because of a snooze
-    turn_began_ms = 0  # its last turn as a repeating key
-    turn_ms = INTEGER_MAX  # if it is repeating: the duration of its last turn
     is_overloaded = False  # a call has expired in this queue
 
     def __init__(self, partition: "PartitionWork", name: str) -> None:
@@ -191,6 +225,8 @@ class KeyQueue:
         self.version = 0  # counts its transitions (see `KeyHeap`)
         self.running = 0  # how many of its events are running or stale
         self.since_ms = 0  # when its wait or attempt began; if it is repeating, its first attempt
+        self.turn_began_ms = 0
+        self.turn_ms = 0  # the duration of its last turn
         self.is_repeating = False  # its first event has failed, was snoozed, or keeps conflicting
         self.was_passed_over = False  # by a series or a batch, so it must lead its next turn
         self.held_for: KeyState | None = None  # while earlier outcomes are in `work/held.py`
@@ -208,6 +244,7 @@ class KeyQueue:
     def put_back(self, item: Item) -> None:
         """End an event's attempt without an outcome."""
         item.move_to(ItemState.QUEUED)
+        item.unload()
         self.running -= 1
 
     def invalidate_running(self) -> None:
@@ -231,15 +268,18 @@ class PartitionWork(OwnedPartition):
     __slots__ = (
         "attempt_records",
         "bytes",
+        "drops",
         "failed_keys",
         "first_token",
         "folded_to",
+        "held_bytes",
         "is_folded",
         "is_former",
         "is_reordering",
         "missing_from",
         "open",
         "others",
+        "passed_calls",
         "paused",
         "queues",
         "reading",
@@ -271,7 +311,11 @@ class PartitionWork(OwnedPartition):
         # because they can be folded only after this node has read past them.
         self.unreached = 0
         self.attempt_records: dict[attempt_log.AttemptKey, PendingRecord] = {}  # oldest first
-        self.bytes = 0  # the size of the unfinished events
+        self.bytes = 0  # of the unfinished events in the buffer, and of the held outcomes
+        self.held_bytes = 0
+        # For `reading/lookahead.py`:
+        self.drops = 0  # counts the events that were dropped, to be read again
+        self.passed_calls = 0  # since their completions were last forgotten
 
     @property
     def is_quiet(self) -> bool:
@@ -299,8 +343,14 @@ class PartitionWork(OwnedPartition):
         key.events.append(item)
         self.open[item.revision] = item
         self.unfinished += 1
-        self.bytes += item.size_bytes
+        self.bytes += item.buffered_bytes
         return item
+
+    def unload(self, item: Item, reload: Callable[[int], Delivery | None]) -> None:
+        """Take an event's payload out of the buffer."""
+        self.bytes -= item.buffered_bytes
+        item.buffered_bytes, item.reload = 0, reload
+        item.unload()
 
     def queue_of(self, name: str) -> KeyQueue:
         key = self.queues.get(name)
@@ -318,9 +368,10 @@ class PartitionWork(OwnedPartition):
         older.finish()
         older.replaced_by = delivery.revision
         self.open[older.revision] = older
-        size_bytes = delivery.event.size_bytes
-        self.bytes += size_bytes - item.size_bytes
-        item.delivery, item.revision, item.size_bytes = delivery, delivery.revision, size_bytes
+        newer = Item(delivery, item.queue)
+        self.bytes += newer.buffered_bytes - item.buffered_bytes
+        item.delivery, item.revision, item.reload = delivery, newer.revision, None
+        item.size_bytes, item.buffered_bytes = newer.size_bytes, newer.buffered_bytes
         self.open[item.revision] = item
         item.coalesced += 1
         return older
@@ -343,7 +394,7 @@ class PartitionWork(OwnedPartition):
         assert first is item, "events finish out of order"
         key.running -= item.state is RUNNING
         self.unfinished -= 1
-        self.bytes -= item.size_bytes
+        self.bytes -= item.buffered_bytes
         item.finish()
 
     def reopen(self, item: Item) -> None:
@@ -360,8 +411,9 @@ class PartitionWork(OwnedPartition):
         item.skipped, item.others = False, ()
         item.queue = self.queue_of(item.key)
         item.queue.events.appendleft(item)
+        item.unload()
         self.unfinished += 1
-        self.bytes += item.size_bytes
+        self.bytes += item.buffered_bytes
 
     def hold(self, item: Item) -> None:
         """Count a finished event as unfinished, with the size of its outcome."""
@@ -369,13 +421,16 @@ class PartitionWork(OwnedPartition):
         item.queue = self.queue_of(item.key)
         self.unfinished += 1
         self.bytes += item.held_bytes
+        self.held_bytes += item.held_bytes
 
     def end_hold(self, item: Item, state: ItemState) -> None:
         """Make a held event finished again, or drop it to be read again."""
         item.move_to(state)
         self.unfinished -= 1
         self.bytes -= item.held_bytes
+        self.held_bytes -= item.held_bytes
         if state is ItemState.GONE:
+            self.drops += 1
             del self.open[item.revision]
             self.failed_keys = {k: each for k, each in self.failed_keys.items() if each is not item}
             if not item.retry:
@@ -429,6 +484,12 @@ class PartitionWork(OwnedPartition):
         self.completed_above = {r: None for r in self.completed_above if r > mark or r in waiting}
         self.unreached = len(self.completed_above) if mark >= sent_mark else 0
 
+    def forget_calls(self, revisions: Iterable[int]) -> None:
+        """Forget completions that the cluster no longer stores (`replicated/passed_calls.py`)."""
+        for revision in revisions:
+            self.completed_above.pop(revision, None)
+        self.unreached = min(self.unreached, len(self.completed_above))
+
     def discard(self, item: Item) -> None:
         """Drop an event that waits behind another and is obsolete. It is not read again."""
         item.queue.events.remove(item)
@@ -439,4 +500,5 @@ class PartitionWork(OwnedPartition):
         item.move_to(ItemState.GONE)
         del self.open[item.revision]
         self.unfinished -= 1
-        self.bytes -= item.size_bytes
+        self.bytes -= item.buffered_bytes
+        self.drops += 1

@@ -22,6 +22,8 @@ from typing import Any
 import trio
 
 from hooks.attempts.history import History
+from hooks.execution.events.guards import has_ended
+from hooks.execution.events.partition import PartitionWork
 from hooks.execution.membership.lane import Lane
 from hooks.execution.work.folding import on_folded, request_lagging
 from hooks.execution.work.handler_work import HandlerWork
@@ -29,7 +31,7 @@ from hooks.execution.work.held import Quota
 from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
-from hooks.replicated import key_feeds
+from hooks.replicated import key_feeds, passed_calls
 from hooks.replicated.folds import with_fold
 from hooks.replicated.handled_changes import with_changes
 from pubsub import groups
@@ -40,6 +42,7 @@ from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
 from pubsub.group_state.group_tables import load_group
 from pubsub.group_state.handovers import checksum_of
 from pubsub.group_state.key_rates import DEBTS_MAX
+from pubsub.log import read_one
 from tremula.events.key_changes import READ_OLD
 from tremula.groups.worker_session import DEAD, KEY_RETRIED, SKIPPED
 from tremula.values.read_sets import RETRIED
@@ -141,6 +144,21 @@ class Checkpoints:
                 inherited = inheritance.inherited(self._port.connection, lane.placement.group)
                 on_folded(work, checkpoint.folds, inherited)
         self.on_response(lane.name)
+        for partition, _ in checkpoint.floors:
+            if partition.passed_calls >= self._limits.partition_events_max:
+                await self._forget_calls(lane, partition)
+
+    async def _forget_calls(self, lane: Lane, partition: PartitionWork) -> None:
+        """Delete the completions of the ended calls that the reader has not reached."""
+        port, position = self._port, lane.work.position_of(partition)
+        partition.passed_calls = sum(revision > position for revision in partition.open)
+        ahead = (revision for revision in partition.completed_above if revision > position)
+        events = filter(None, map(partial(read_one, port.read_events), ahead))
+        if ended := [each.revision for each in events if has_ended(port, each)]:
+            with suppress(Unavailable):  # the next time includes them
+                arguments = [lane.placement.group, partition.number, ended]
+                await port.submit(passed_calls.OPERATION, arguments)
+                partition.forget_calls(ended)
 
     def _key_notes(self, lane: Lane, checkpoint: Checkpoint) -> list[list[int]]:
         """Return `[revision, retry number, flags]` for the events of a hook on keys that need it.

@@ -17,6 +17,7 @@ handler's scope decides:
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from typing import Final
 
 import apsw
 
@@ -24,11 +25,14 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.keys import shared_name
 from hooks.configuration.terms import ExecutionMode, Scope
 from hooks.ports import ClusterPort
-from hooks.replicated import policies, registrations, settings
+from hooks.replicated import policies, registrations, settings, worker_hooks
 from hooks.replicated.registrations import Registration
 from pubsub import history
 from pubsub.group_state import handovers
 from tremula.events.topics import Pattern
+
+_NAME_TAKEN: Final = "this name belongs to a webhook or an owner: rename the handler in its file"
+_NAME_OF_WORKERS: Final = "workers own this name: rename it, or use `cluster hook release`"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -197,6 +201,17 @@ def members_to_evict(members: Iterable[str], own: str, predecessor: str | None) 
     return {
         member: member.startswith(node) for member in members if member not in (own, predecessor)
     }
+
+
+def taken_names(
+    connection: apsw.Connection, handlers: Iterable[HandlerDefinition], by_webhooks: Iterable[str]
+) -> dict[str, str]:
+    """Return the reason for each of a node's handlers whose name belongs to others."""
+    taken = dict.fromkeys(by_webhooks, _NAME_TAKEN)
+    for each in handlers:
+        if worker_hooks.excludes_nodes(connection, each.name, each.pattern.text):
+            taken[each.name] = _NAME_OF_WORKERS
+    return taken
 
 
 def missing_types(

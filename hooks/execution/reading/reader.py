@@ -18,15 +18,17 @@ from functools import partial
 from typing import Final
 
 from hooks.configuration import hook_groups
-from hooks.configuration.definition import former_names, handler_of
-from hooks.execution.events.guards import Guard
+from hooks.configuration.definition import HandlerDefinition, HandlerType, former_names, handler_of
+from hooks.execution.events.guards import Guard, has_ended
 from hooks.execution.reading.filters import Filters
+from hooks.execution.reading.lookahead import Lookahead
+from hooks.execution.reading.payloads import PayloadReader
 from hooks.execution.work.handler_work import HandlerWork, SharedPosition
 from hooks.execution.work.handover import note_missing
 from hooks.execution.work.key_hooks import KeyFeed
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
-from hooks.replicated import callable_hooks, registrations
+from hooks.replicated import callable_hooks, passed_calls, registrations
 from hooks.routing import is_published
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.consumer_groups.losses import expected_from
@@ -36,7 +38,7 @@ from pubsub.pattern_index import PatternIndex
 from pubsub.read_pace import ReadPace
 from pubsub.retention import compacted
 from tremula.events import ancestry
-from tremula.events.addressing import ADDRESSED
+from tremula.events.addressing import ADDRESSED, recipient
 from tremula.events.event import Event, GroupData, ReplayData
 from tremula.events.key_changes import KEY_CHANGED
 from tremula.groups.assignment import partition_of
@@ -55,6 +57,8 @@ class EventReader:
 
     def __init__(self, port: ClusterPort, limits: HookLimits, filters: Filters) -> None:
         self.key_feeds: dict[HandlerWork, KeyFeed] = {}  # of the hooks on keys
+        self.lookaheads: dict[HandlerWork, Lookahead] = {}  # of the handlers that are behind
+        self._payloads = PayloadReader(port, limits)
         self._filters = filters
         self._port = port
         self._limits = limits
@@ -62,7 +66,7 @@ class EventReader:
         self._index: PatternIndex[HandlerWork] = PatternIndex()
         self._publish_topics: Sequence[str] = ()
         self._routes: dict[tuple[str, bool], list[HandlerWork]] = {}  # a cache of `_route_of`
-        # The recipients of addressed events and of key changes, by group. Each pass clears both.
+        # The recipients of addressed events and of key changes, by group. Each slice clears both.
         self._addressed: dict[str, list[HandlerWork]] = {}
         self._fed: dict[str, list[KeyFeed]] = {}  # see `_offer_change`
         self._lost_to: dict[str, int] = {}  # handler -> the revision up to which loss was logged
@@ -83,6 +87,8 @@ class EventReader:
         self.remove(name)
         if work.definition.keys is not None:
             self.key_feeds[work] = feed or KeyFeed(self._port, work)
+        else:
+            work.buffer.reload = self._payloads.read
         self._works[name] = work, patterns
         for pattern in patterns:
             self._index.add(pattern, work)
@@ -92,6 +98,7 @@ class EventReader:
         if name in self._works:
             work, patterns = self._works.pop(name)
             self.key_feeds.pop(work, None)
+            self.lookaheads.pop(work, None)
             for pattern in patterns:
                 self._index.discard(pattern, work)
         self._routes.clear()
@@ -111,6 +118,31 @@ class EventReader:
         return is_at_end and all(
             each.reading or each.is_former for each in work.partitions.values()
         )
+
+    def look_ahead(self, work: HandlerWork, now_ms: int) -> int | None:
+        """Let calls pass the events that a handler has not read. Return when to call again."""
+        if not _lets_calls_pass(work.definition) or self._port.entry_version < passed_calls.SINCE:
+            return None
+        served = (each for each in work.partitions.values() if not each.is_quiet)
+        if all(work.position_of(each) >= self._port.revision for each in served):
+            self.lookaheads.pop(work, None)
+            return None
+        if work not in self.lookaheads:
+            self.lookaheads[work] = Lookahead(
+                self._port,
+                work,
+                is_addressee=lambda group: work in self._addressees(group),
+                delivery_of=partial(self._delivery_for, work),
+            )
+        return self.lookaheads[work].poll(now_ms)
+
+    def _delivery_for(self, work: HandlerWork, event: Event) -> Delivery | None:
+        """Return what `_route` would offer to a handler, if anything."""
+        if (group := recipient(event)) is not None and work in self._addressees(group):
+            delivery = to_redelivery(event, partial(read_one, self._port.read_events))
+            return delivery if delivery and self._takes(work, group, delivery.topic) else None
+        delivery = to_delivery(event)
+        return delivery if work in self._route_of(delivery.topic, delivery.triggered) else None
 
     def skip_unrelated(self) -> bool:
         """Move the followers past a few new events if none is routed to a handler, which is
@@ -147,6 +179,8 @@ class EventReader:
         for work in works:
             work.unpark()
         self._woken = []
+        self._payloads.clear()
+        self._addressed.clear()
         extra_events = self._pace.extra_events(self._port.revision)
         readers, last = self._read_pass(works, extra_events)
         if extra_events and last is not None and last.revision < self._port.revision:
@@ -177,7 +211,6 @@ class EventReader:
             self._wake(list(shared.followers), found[-1])  # each may have lost events
         for work in readers if has_gap(found, position + 1) else ():
             note_missing(work.partitions.values(), work.position + 1)
-        self._addressed.clear()
         self._fed.clear()
         if (last := self._route(self._wanted(found))) is not None:
             found = [each for each in found if each.revision <= last.revision]
@@ -246,9 +279,7 @@ class EventReader:
         Other handlers receive `notice` itself as an ordinary event.
         """
         group, revision = str(notice.data[GroupData.GROUP]), notice.revision
-        addressees = self._addressed.get(group)
-        if addressees is None:
-            addressees = self._addressed[group] = self._addressees(group)
+        addressees = self._addressees(group)
         offers = 1
         for work in self._route_of(notice.topic, False):
             if work not in addressees:
@@ -275,9 +306,18 @@ class EventReader:
                     "an event to replay is gone", revision=notice.data[ReplayData.REVISION]
                 )
                 note_missing(addressee.partitions.values(), revision)
+            elif addressee in self.lookaheads and self._has_passed(addressee, notice, delivery):
+                addressee.matched_to = max(addressee.matched_to, revision)
             elif self._takes(addressee, group, delivery.topic):
                 addressee.offer(delivery, Guard.of(self._port, notice))
         return offers
+
+    def _has_passed(self, work: HandlerWork, notice: Event, delivery: Delivery) -> bool:
+        """Return whether an event is a call that has ended. Its completion may be forgotten."""
+        key = delivery.order_key
+        partition = work.partitions.get(partition_of(key, work.partition_count))
+        is_held = partition is not None and partition.may_run_elsewhere(key, notice.revision)
+        return not is_held and key not in work.scheduler.survivors and has_ended(self._port, notice)
 
     def _takes(self, work: HandlerWork, group: str, topic: str) -> bool:
         """Return whether a handler gets an event that is addressed to `group`.
@@ -308,9 +348,9 @@ class EventReader:
 
     def _addressees(self, group: str) -> list[HandlerWork]:
         """Return the handlers that use a group on this node, or continue it."""
-        if handler_of(group) is None:
-            return []
-        found: list[HandlerWork] = []
+        if group in self._addressed or handler_of(group) is None:
+            return self._addressed.get(group, [])
+        found = self._addressed[group] = []
         for name in (group, *heirs_of(self._port.connection, group)):
             work, _ = self._works.get(handler_of(name) or "", (None, ""))
             if work is not None and work.definition.group_of(self._port.node) == name:
@@ -359,6 +399,11 @@ class EventReader:
             self._routes.clear()
         self._routes[topic, triggered] = route
         return route
+
+
+def _lets_calls_pass(definition: HandlerDefinition) -> bool:
+    is_callable = definition.type in (HandlerType.IN_PROCESS, HandlerType.SHELL)
+    return is_callable and definition.keys is None and definition.calls_pass_events
 
 
 def _offer(route: Sequence[HandlerWork], event: Event, delivery: Delivery | None = None) -> int:

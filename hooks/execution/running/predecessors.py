@@ -74,19 +74,21 @@ class Predecessors:
             return False  # a replay, a call or a timer goes to this group only
         return any(
             (name in definition.after_workers and name not in self._registered)
-            or not self._is_done(connection, name, delivery)
+            or not self._is_done(connection, name, item, delivery)
             for name in definition.after
         )
 
-    def _is_done(self, connection: apsw.Connection, name: str, delivery: Delivery) -> bool:
+    def _is_done(
+        self, connection: apsw.Connection, name: str, item: Item, delivery: Delivery
+    ) -> bool:
         """Return whether the handler `name` has finished an event, or will never get it."""
         definition = self._definitions.get(name)
         if definition is None:
             return True
         if not decide_topic(definition, delivery, self._topics).matches:
             return True
-        if definition.filter is not None:
-            decision = self._decide_filter(definition, delivery)
+        if definition.filter is not None and (whole := item.read()) is not None:
+            decision = self._decide_filter(definition, whole)
             if decision is None or decision.kind is RoutingVerdict.FILTER:
                 return decision is not None  # wait while the filter has no result
         work = self._works.get(definition.name)

@@ -11,7 +11,7 @@ incomplete batch is therefore *filling*: it waits for the next slices.
 
 from collections.abc import Callable, Iterable
 from heapq import merge
-from itertools import islice, takewhile
+from itertools import accumulate, islice, takewhile
 from operator import attrgetter
 from typing import Final
 
@@ -85,6 +85,12 @@ def gather(
             batch[-1] = head.events[0]
         head.was_passed_over = True
     return batch
+
+
+def count_fitting(batch: list[Item], bytes_max: int) -> int:
+    """Return the length at which a batch reaches a size."""
+    sizes = accumulate(item.size_bytes for item in batch)
+    return min(len(batch), 1 + sum(size < bytes_max for size in sizes))
 
 
 def due_ms(batch: list[Item], wait_ms: int) -> int | None:

@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 from itertools import islice
 from typing import Final
+from zlib import crc32
 
 from hooks.execution.events.partition import KeyQueue
 
 PROBE_INTERVAL_MS: Final = 250
-_STRIDE: Final = 0.618  # the golden ratio spreads the probes evenly over the waiting keys
 
 
 class Outage:
@@ -60,7 +60,7 @@ class Outage:
             return None
         self.probe_ms = now_ms + PROBE_INTERVAL_MS
         self._probes += 1
-        position = -1 if self._probes % 2 else int(self._probes * _STRIDE % 1 * len(waiting))
+        position = -1 if self._probes % 2 else crc32(b"%d" % self._probes) % len(waiting)
         self._probe = [*waiting][position]
         self._probed_at = self._probe.events[0].revision
         return self._probe

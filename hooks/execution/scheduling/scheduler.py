@@ -40,13 +40,14 @@ class Scheduler:
         self.definition = definition
         self.metrics = HandlerMetrics()
         self.now_ms = 0  # as of the last call of `HandlerWork` that had the time
-        self.turns = Turns(definition.concurrency)
+        self.turns = Turns(definition)
         self.waiting: defaultdict[KeyState, OrderedDict[KeyQueue, None]] = defaultdict(OrderedDict)
         self.shaping: Shaping | None = shaping(definition, limits, definition.partitions)
         self.conflicts = ConflictQueues()
         self.outage = Outage(max(1, limits.handler_events_max // 2))
-        self.overload = Overload()
+        self.overload = Overload(self.turns)
         self.batches = batches.Batches()
+        self.batch_bytes_max = INTEGER_MAX  # set by the buffer
         self.survivors: dict[str, list[Survivor]] = {}  # by key
         self.stored_debt_ms: Callable[[str], int] = lambda key: 0  # see `key_rates`
         self.awaits_commit: Blocked | None = None  # see `Transactions.hold_keys`
@@ -61,7 +62,7 @@ class Scheduler:
         """Switch to a new policy. `owned` is the number of partitions that this member owns."""
         has_new_receiver = _url_of(definition) != _url_of(self.definition)
         self.definition = definition
-        self.turns.concurrency = definition.concurrency
+        self.turns.definition = definition
         self.shaping = shaping(definition, self._limits, self._partitions, self.shaping)
         self.set_owned(owned)
         for reason in POLICY_WAITS:
@@ -155,10 +156,6 @@ class Scheduler:
         if self.outage.retrying:
             self.outage.retrying.discard(key)
         if key.is_repeating:
-            may_lose = item.conflict is not None and (
-                item.conflict.is_slow or item.conflict.is_hopeless
-            )
-            self.turns.end(key, self.now_ms, has_recovered=not may_lose)
             key.is_repeating = key.has_snoozed = False
         if not key.running:
             key.was_passed_over = False
@@ -178,10 +175,12 @@ class Scheduler:
         """Take a key out of the collection of its old state. Hot path."""
         if key.state in self.waiting:
             del self.waiting[key.state][key]
-        elif key in self.turns.ready:
-            del self.turns.ready[key]
-        elif key.is_repeating and key.state is KeyState.ACTIVE:
-            self.turns.end(key, self.now_ms, has_recovered=key.has_snoozed)
+        elif key.state is READY:
+            self.turns.others.pop(key, self.turns.events).keys.pop(key, None)
+        elif key.state is ACTIVE:
+            if key in self.turns.running:
+                self.turns.end(key, self.now_ms, state)
+            key.turn_ms = self.now_ms - key.turn_began_ms
         key.move_to(state)
 
     def _remove(self, key: KeyQueue) -> None:
@@ -312,18 +311,16 @@ class Scheduler:
         """Return whether a call or a timer could not commit if it started now. Hot path."""
         if item.is_obsolete:
             if item.is_call and item.attempt == 1:
-                self.overload.record_expiry(item.queue)
+                self.overload.record_expiry(item)
             return True
         if not self.overload.is_measuring or not item.is_call:
             return False
         queue = self.conflicts.by_key.get(item.queue)
-        others = len(self.turns.ready) - (item.queue in self.turns.ready)
-        has_others = others > 0 or (queue is not None and queue.size > 1)
+        ready = self.turns.queue_for(item).keys
+        has_others = len(ready) > (item.queue in ready) or (queue is not None and queue.size > 1)
         if not has_others and not self.waiting.get(KeyState.CONFLICT):
-            self.overload.record_empty(self.now_ms)
-        return self.overload.is_too_late(
-            item, self.definition, self.now_ms, has_other_keys=has_others
-        )
+            self.overload.record_empty(item, self.now_ms)
+        return self.overload.is_too_late(item, self.now_ms, has_other_keys=has_others)
 
     def handler_hold(self, now_ms: int) -> HandlerHold | None:
         """Return why the whole handler is held on this member, or None."""
@@ -347,12 +344,13 @@ class Scheduler:
             if shaped is not None:
                 if shaped.batch_max > 1 and batches.is_batchable(item):
                     items = self._gather(key, shaped, blocked)
-                if not items:
+                if not items or not all(each.load() for each in items if each.reload):
                     return ()
                 shaped.start(items, now_ms)
+        queue = self.turns.others.get(key, self.turns.events)
         for each in items:
             self.run(each)
-        self.turns.begin(key if key.running else items[0].queue, now_ms)
+        self.turns.begin(key if key.running else items[0].queue, queue, now_ms)
         if len(items) > 1:
             self.recheck_batch(key.partition)
         self.metrics.attempts += 1
@@ -368,8 +366,11 @@ class Scheduler:
     def run(self, item: Item) -> None:
         """Add an event to the turn that is starting. Hot path."""
         key = item.queue
+        if item.reload is not None:
+            item.load()
         if not key.running:
             self._move(key, ACTIVE)
+            key.turn_began_ms = self.now_ms
             if not key.is_repeating:
                 key.since_ms = self.now_ms
             if key in self.conflicts.by_key:
@@ -380,7 +381,7 @@ class Scheduler:
         """Return a key that may join the turn of `head`. Hot path."""
         if head in self.conflicts.by_key:
             return self.conflicts.by_key[head].waiting.first()
-        key = next(iter(self.turns.ready), None)
+        key = next(iter(self.turns.running[head].queue.keys), None)
         return None if key is None or key.was_passed_over or key in self.conflicts.by_key else key
 
     def _is_handler_held(self, shaped: Shaping) -> bool:
@@ -430,7 +431,10 @@ class Scheduler:
         others = (key for key in head.partition.queues.values() if key.state in _MAY_JOIN_BATCH)
         keys = dict.fromkeys([*islice(filter(may_join, others), keys_max), head])
         batch = batches.gather(head, keys, may_start, shaped.batch_max)
-        if len(batch) < shaped.batch_max and head not in queues and not self.outage.is_on:
+        fitting = batches.count_fitting(batch, self.batch_bytes_max)
+        if fitting < len(batch):
+            del batch[fitting:]
+        elif len(batch) < shaped.batch_max and head not in queues and not self.outage.is_on:
             due_ms = self.batches.hold(batch, self.definition.batch_wait_ms, now_ms)
             if due_ms is not None:
                 for item in batch:

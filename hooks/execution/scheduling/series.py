@@ -58,6 +58,8 @@ def gather(head: Item, scheduler: Scheduler, count_max: int, *, with_traces: boo
             if item is not head:
                 if item.guard is not None and scheduler.is_useless(item):
                     break
+                if item.reload is not None and not item.load():
+                    break
                 scheduler.run(item)
             taken.append(item)
         if not taken:

@@ -1,132 +1,151 @@
 """Choose the ready key that gets the next free slot (README.md, "Turns"). No I/O."""
 
-from collections import OrderedDict, deque
-from itertools import repeat
-from typing import Final
+from collections import OrderedDict, defaultdict
+from typing import Final, NamedTuple
 
+from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.events.partition import Item, KeyQueue
+from hooks.execution.events.states import KeyState
 from hooks.execution.scheduling.key_heap import KeyHeap
+from hooks.execution.scheduling.outage import PROBE_INTERVAL_MS
 
-_FAILING_SHARE: Final = 8
-"""While other keys need the slots, keys that keep failing get at most one in so many."""
-_FAILING_FROM: Final = 32  # retries in a row that have failed
-_PAUSE_MS_MIN: Final = 25  # after each further one, because a failure also costs processor time
-_BUSY_MS_PER_EVENT: Final = 3  # each healthy event keeps the handler *busy* for so much longer
-_BUSY_MS_MAX: Final = 1_000
-_RETRIES_WHILE_BUSY: Final = 10  # the pause spreads so many over the busy time that is left
-_QUICK_MS: Final = 250  # a key that fails within this time may take the last free slot
-_URGENT: Final = -(1 << 64)  # below any time
+_SNOOZE_WEIGHT: Final = 2  # a turn that ends in another snooze costs so many times its duration
+_FAILURE_WEIGHT: Final = 8  # the same for another failure, and the size of the token bucket
+_BUSY_MS_PER_EVENT: Final = 3  # a failure costs processor time, so even free slots may be needed
+
+
+class TurnQueue:
+    """Ready keys that share one account of slot time."""
+
+    def __init__(self) -> None:
+        self.keys: OrderedDict[KeyQueue, None] = OrderedDict()
+        self.repeating = KeyHeap()  # a queue has either these or `keys`
+        self.used_ms = 0
+        self.turn_ms = 0  # the duration of its last turn
+
+    def first(self) -> KeyQueue | None:
+        return next(iter(self.keys), None) or self.repeating.first()
+
+
+class _Turn(NamedTuple):
+    queue: TurnQueue
+    prepaid_ms: int
+    may_lose: bool  # its success proves nothing, because the cluster tends to return it
 
 
 class Turns:
-    """The ready keys of one handler."""
+    """The ready keys of one handler. The queue that has used the least slot time goes next."""
 
-    def __init__(self, concurrency: int) -> None:
-        self.concurrency = concurrency
+    def __init__(self, definition: HandlerDefinition) -> None:
+        self.definition = definition
         self.interval_ms = 0  # between two turns, at the handler's `rate`
-        self.ready: OrderedDict[KeyQueue, deque[Item]] = OrderedDict()  # unless they are repeating
+        self.events, self._retries, self._failing = TurnQueue(), TurnQueue(), TurnQueue()
+        self.others: dict[KeyQueue, TurnQueue] = {}  # the ready keys that are not in `events`
+        self.running: dict[KeyQueue, _Turn] = {}  # by the key that leads the turn
         self.following = 0  # events that are in a series, and have not started
-        self._snoozed = KeyHeap()
-        self._failed = KeyHeap()  # the other repeating keys
-        self._polls: set[KeyQueue] = set()  # the running keys from `_snoozed`
-        self._retries: set[KeyQueue] = set()  # and from `_failed`
-        self._allowance = concurrency
-        self._failures = 0  # see `_FAILING_FROM`
-        self._paused_until_ms = 0  # the failed keys yield to the others until then
-        self._snoozed_yield_until_ms = 0
+        self._calls = defaultdict[str | None, TurnQueue](TurnQueue)  # by function
+        self._level_ms = 0  # an idle queue saves up no time: it counts as having used this much
+        self._tokens_full_ms = 0  # when the token bucket of the failing keys will be full
         self._busy_until_ms = 0
-        self._was_repetition = False  # the last turn
 
     def __bool__(self) -> bool:
-        return bool(self.ready or self._failed.first() or self._snoozed.first())
+        return bool(self.events.keys or self.others)
+
+    def queue_for(self, item: Item) -> TurnQueue:
+        """Return the queue for the first attempt of an event or a call. Hot path."""
+        if item.is_call and self.definition.calls_pass_events:
+            return self._calls[item.function_in(self.definition)]
+        return self.events
 
     def add(self, key: KeyQueue, now_ms: int, *, first: bool) -> None:
         """Add a key that has become ready. Hot path."""
-        if not key.is_repeating:
-            self.ready[key] = key.events
+        item = key.events[0]
+        if key.is_repeating:
+            keeps_failing = item.attempt > 2 or item.failed_probes or item.may_lose
+            queue = self._failing if keeps_failing and not key.has_snoozed else self._retries
+            # Later keys may pass it for as long as it has been in trouble.
+            queue.repeating.push(0 if first else now_ms + (now_ms - key.since_ms), key)
+        else:
+            queue = self.events if item.guard is None else self.queue_for(item)
+            queue.keys[key] = None
             if first:
-                self.ready.move_to_end(key, last=False)
-            return
-        heap = self._snoozed if key.has_snoozed else self._failed
-        if first:
-            heap.push(_URGENT + key.events[0].revision, key)
-        else:  # later keys may pass it for as long as it has been in trouble
-            heap.push(now_ms + (now_ms - key.since_ms), key)
+                queue.keys.move_to_end(key, last=False)
+        if queue is not self.events:
+            self.others[key] = queue
 
     def next_key(self, now_ms: int) -> KeyQueue | None:
         """Return the key whose turn it is, without removing it. Hot path."""
-        fresh = next(iter(self.ready), None)
-        failed, snoozed = self._failed.first(), self._snoozed.first()
-        if failed is None and snoozed is None:
-            return fresh
-        repeating = len(self._polls) + len(self._retries)
-        if fresh and (self._was_repetition or repeating >= max(1, self.concurrency // 2)):
-            return fresh
-        if failed and len(self._retries) >= self._retries_max(failed, now_ms):
-            failed = None
-        if fresh and now_ms < self._snoozed_yield_until_ms:
-            snoozed = None
-        if failed and snoozed:
-            return min(self._failed, self._snoozed, key=lambda h: h.first_rank() or 0).first()
-        return failed or snoozed or fresh
+        if not self.others:
+            return next(iter(self.events.keys), None)
+        queues = (*self._calls.values(), self.events, self._retries, self._failing)
+        ready = [each for each in queues if self._may_start(each.first())]
+        is_contended = len(ready) > 1 or self.following or now_ms < self._busy_until_ms
+        if is_contended and now_ms < self._next_token_ms and self._failing in ready:
+            ready.remove(self._failing)
+        if not ready:
+            return None
+        return min(ready, key=lambda each: max(each.used_ms, self._level_ms)).first()
 
-    def begin(self, key: KeyQueue, now_ms: int) -> None:
-        """Note that the key from `next_key` has started."""
-        self._was_repetition = key.is_repeating
-        if key.is_repeating:
-            key.turn_began_ms = now_ms
-            (self._polls if key.has_snoozed else self._retries).add(key)
-        else:
+    def begin(self, key: KeyQueue, queue: TurnQueue, now_ms: int) -> None:
+        """Charge a queue for the expected duration of a turn, and for the `rate`. Hot path."""
+        self._level_ms = max(self._level_ms, queue.used_ms)
+        prepaid_ms = (key.turn_ms if key.is_repeating else queue.turn_ms) * self._weight(queue)
+        self.running[key] = _Turn(queue, prepaid_ms, key.events[0].may_lose)
+        rate_ms = self.interval_ms * self.definition.concurrency * self._weight(queue)
+        if queue is self._failing:
+            rate_ms //= 2  # its token has paid for the rest
+            full_ms = max(now_ms, self._tokens_full_ms) + self._token_ms
+            self._tokens_full_ms = min(full_ms, now_ms + _FAILURE_WEIGHT * self._token_ms)
+        queue.used_ms = self._level_ms + prepaid_ms + max(1, rate_ms)  # no turn is free
+        if not key.is_repeating:
             self.count_started(1, now_ms)
 
     def count_started(self, events: int, now_ms: int) -> None:
-        """Note that keys which are not repeating have started so many events."""
+        """Note that keys which are not repeating have started so many events. Hot path."""
         until_ms = max(now_ms, self._busy_until_ms) + events * _BUSY_MS_PER_EVENT
-        self._busy_until_ms = min(until_ms, now_ms + _BUSY_MS_MAX)
+        self._busy_until_ms = min(until_ms, now_ms + PROBE_INTERVAL_MS)
+
+    def end(self, key: KeyQueue, now_ms: int, state: KeyState) -> None:
+        """Correct the charge for a turn, after which its key has this state. Hot path."""
+        queue, prepaid_ms, may_lose = self.running.pop(key)
+        queue.turn_ms = now_ms - key.turn_began_ms
+        queue.used_ms += queue.turn_ms * self._weight(queue) - prepaid_ms
+        if queue is not self._retries and queue is not self._failing:
+            if len(queue.keys) == len(self.events.keys) + len(self.others):  # it has delayed no one
+                self._level_ms = max(self._level_ms, queue.used_ms)
+        elif may_lose or state is KeyState.RETRY:
+            queue.used_ms += queue.turn_ms * (_FAILURE_WEIGHT - 1)
+        elif state is KeyState.SNOOZE:
+            queue.used_ms += queue.turn_ms * (_SNOOZE_WEIGHT - 1)
+        elif queue is self._failing:
+            self._tokens_full_ms = 0
 
     def due_ms(self, now_ms: int) -> int | None:
-        """Return when a repeating key may get a turn that it cannot get now, or None."""
-        times = [each for each in (self._paused_until_ms, self._busy_until_ms) if each > now_ms]
-        return min(times) if times and self._failed.first() else None
+        """Return when a failing key may get a turn that it cannot get now, or None."""
+        if now_ms >= self._next_token_ms or not self._failing.first():
+            return None
+        return min(each for each in (self._next_token_ms, self._busy_until_ms) if each > now_ms)
 
-    def end(self, key: KeyQueue, now_ms: int, *, has_recovered: bool) -> None:
-        """Note that an attempt of a repeating key has ended."""
-        key.turn_ms = now_ms - max(key.turn_began_ms, key.since_ms)
-        if key in self._polls:
-            self._polls.remove(key)
-            self._snoozed_yield_until_ms = now_ms + key.turn_ms // self.concurrency
-        elif key in self._retries:
-            self._retries.remove(key)
-            self._count_retry(key, now_ms, has_recovered)
-        else:  # its first attempt was no healthy work
-            self._busy_until_ms -= _BUSY_MS_PER_EVENT
+    @property
+    def _token_ms(self) -> int:
+        return max(PROBE_INTERVAL_MS, _FAILURE_WEIGHT * self.interval_ms)
 
-    def _count_retry(self, key: KeyQueue, now_ms: int, has_recovered: bool) -> None:
-        self._failures = 0 if has_recovered else self._failures + 1
-        if has_recovered:
-            self._allowance = min(self.concurrency, self._allowance + 1)
-        elif self._allowance > 1:
-            self._allowance //= 2
-        else:
-            pause_ms = key.turn_ms * _FAILING_SHARE // self.concurrency
-            pause_ms = max(pause_ms, self.interval_ms * _FAILING_SHARE)
-            if self._failures >= _FAILING_FROM:
-                busy_ms = self._busy_until_ms - now_ms
-                pause_ms = max(pause_ms, _PAUSE_MS_MIN, busy_ms // _RETRIES_WHILE_BUSY)
-            self._paused_until_ms = now_ms + pause_ms
+    @property
+    def _next_token_ms(self) -> int:
+        return self._tokens_full_ms - (_FAILURE_WEIGHT - 1) * self._token_ms
 
-    def count_events(self, turn_events: int) -> int:
-        """Return how many events the next turns of the keys that are not repeating will run."""
-        if turn_events <= 1:
-            return self.following + len(self.ready)
-        return self.following + sum(map(min, map(len, self.ready.values()), repeat(turn_events)))
+    def _weight(self, queue: TurnQueue) -> int:
+        """Return by how much to multiply a charge, so that all calls together get one share."""
+        if queue is self.events or queue in (self._retries, self._failing):
+            return 1
+        return 1 + sum(1 for each in self._calls.values() if each.keys and each is not queue)
 
-    def _retries_max(self, key: KeyQueue, now_ms: int) -> int:
-        """Return how many slots the failed keys may have, if this one starts."""
-        is_busy = self._failures >= _FAILING_FROM and now_ms < self._busy_until_ms
-        if self.ready or self.following or is_busy or self._snoozed.first():
-            is_paused = now_ms < self._paused_until_ms
-            return 0 if is_paused else min(self._allowance, max(1, self.concurrency // 2))
-        if key.turn_ms <= _QUICK_MS:
-            return self.concurrency
-        return max(self._allowance, self.concurrency - 1)
+    def _may_start(self, key: KeyQueue | None) -> bool:
+        """Keep one slot free of the keys that have failed slowly."""
+        if key is None or not _has_failed_slowly(key):
+            return key is not None
+        return sum(map(_has_failed_slowly, self.running)) < max(1, self.definition.concurrency - 1)
+
+
+def _has_failed_slowly(key: KeyQueue) -> bool:
+    return key.is_repeating and not key.has_snoozed and key.turn_ms > PROBE_INTERVAL_MS

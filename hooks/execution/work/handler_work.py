@@ -241,14 +241,7 @@ class HandlerWork:
             return
         key = delivery.order_key
         partition = self.partitions.get(partition_of(key, self.partition_count))
-        if (
-            partition is None
-            or not partition.reading
-            or revision <= partition.scanned
-            or revision in partition.completed_above
-            or revision in partition.open
-            or (revision <= self.inherited.last_revision and self.inherited.covers(key, revision))
-        ):
+        if partition is None or not partition.reading or self.has_seen(partition, key, revision):
             return
         if partition.is_former and revision > handover.surviving_to(key, self.scheduler):
             partition.skipped_after = min(partition.skipped_after, revision - 1)
@@ -264,6 +257,15 @@ class HandlerWork:
         ):
             self._stopped_at = revision
             self.is_accepting = False
+
+    def has_seen(self, partition: PartitionWork, key: str, revision: int) -> bool:
+        """Return whether an event after `position` is read or completed. Hot path."""
+        return (
+            revision <= partition.scanned
+            or revision in partition.completed_above
+            or revision in partition.open
+            or (revision <= self.inherited.last_revision and self.inherited.covers(key, revision))
+        )
 
     def accept(
         self,
@@ -295,7 +297,8 @@ class HandlerWork:
                 return True
         item = partition.add(delivery, key, guard)
         self.buffer.events_left -= 1
-        self.buffer.bytes_left -= item.size_bytes
+        if item.buffered_bytes:
+            self.buffer.add_large(item)
         if self.scheduler.survivors:
             item.is_kept = item.revision <= handover.surviving_to(key, self.scheduler)
         if losses is not None:
@@ -338,13 +341,13 @@ class HandlerWork:
             handover.prune_survivors(self.partitions, self.position, self.scheduler)
         self._must_check_after = True
         is_full = not self.scheduler.batches.can_grow
-        self._is_full_of_ready_keys = is_full and bool(self.scheduler.turns.ready)
+        self._is_full_of_ready_keys = is_full and bool(self.scheduler.turns.events.keys)
         if self.finished and self.outcomes.finished_since_ms is None:
             self.outcomes.finished_since_ms = now_ms
 
     def due_ms(self, now_ms: int) -> int | None:
         """Return when the next timer expires that may let an event start, or None."""
-        if self._is_full_of_ready_keys and not self.scheduler.turns.ready:
+        if self._is_full_of_ready_keys and not self.scheduler.turns.events.keys:
             return now_ms  # they may all be waiting now, so nothing else would resume the reading
         return self.scheduler.due_ms(now_ms)
 
@@ -492,8 +495,9 @@ class HandlerWork:
         The event is blocked because this filter or an earlier one failed on it. Return whether it
         gets an attempt now.
         """
-        assert item.delivery is not None
-        verdict = self.selection.apply_filter(self.definition, item.delivery, self.metrics)
+        if (delivery := item.read()) is None:
+            return True
+        verdict = self.selection.apply_filter(self.definition, delivery, self.metrics)
         if verdict is None:
             self.scheduler.delay(item.queue, KeyState.RETRY, now_ms + FILTER_POLL_MS)
             return False
@@ -512,9 +516,10 @@ class HandlerWork:
         return series.SERIES_EVENTS_MAX if self.definition.submits_jobs else self.pace.series_length
 
     def _coalesce(self, item: Item, delivery: Delivery) -> None:
-        size_bytes = item.size_bytes
+        self.buffer.bytes_left += item.buffered_bytes
         self.finished.append(item.partition.supersede(item, delivery))
-        self.buffer.bytes_left -= item.size_bytes - size_bytes
+        if item.buffered_bytes:
+            self.buffer.add_large(item)
         self.metrics.coalesced += 1
         if item.arrived_ms is not None:
             item.arrived_ms = None

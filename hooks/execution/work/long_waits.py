@@ -40,7 +40,7 @@ def summarize(
             is_old = first.revision <= old_revision and (not first.retry or _is_long(key, now_ms))
             if awaits_shutdown and key.running:
                 found["shutdown"].append(first.revision)
-            elif hold is None and first.is_call and work.scheduler.overload.affects(key):
+            elif hold is None and first.is_call and work.scheduler.overload.affects(first):
                 found["overload"].append(first.revision)
             elif is_old:
                 found[_reason_of(key, now_ms) or of_ready].append(first.revision)

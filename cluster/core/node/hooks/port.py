@@ -42,6 +42,7 @@ from pubsub import chains
 from pubsub.consumer_groups import idle_floors, membership
 from pubsub.group_state import failed_changes, first_failures
 from pubsub.group_state.effect_unit import TRACED_SINCE
+from pubsub.index.event_query import Filter, MatchPage
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.events.event import Event
 from tremula.limits.events import EFFECT_HOPS_MAX, HAZARD_TEXT_BYTES_MAX, HAZARDS_TRACKED_MAX
@@ -328,6 +329,10 @@ class HookPort:
 
     def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
         return self._replica.read_events(from_revision, events_max, bytes_max)
+
+    def find_event(self, wanted: Filter, first: int, last: int) -> MatchPage:
+        assert self._replica.index is not None, "the state is open"
+        return self._replica.index.find_first(self.connection, wanted, first, last)
 
     def members(self) -> list[tuple[str, str]]:
         return sorted((name, address) for name, _, address, *_ in self._replica.machine.members)

@@ -79,7 +79,7 @@ async def test_failing_keys_leave_most_of_a_rate_to_the_others(clock: MockClock)
         await start(fleet, "a")
         for number in range(20):
             fleet.cluster.put(f"fails {number}")
-        await trio.sleep(4)
+        await trio.sleep(10)  # each has had its first retry
         assert await seconds_to_handle(fleet, *map(str, range(40))) < 5
 
 
@@ -186,7 +186,7 @@ def test_only_slow_failures_leave_a_slot_free(outcome: Outcome, took_ms: int, sl
     assert len(taken) == slots
 
 
-def test_slow_polls_leave_half_of_the_time_to_other_keys() -> None:
+def test_slow_polls_leave_two_thirds_of_the_time_to_other_keys() -> None:
     """Taking turns would give the quick key a tenth of the only slot."""
     work, now_ms, spent_ms = one_partition(concurrency=1), 0, Counter[str]()
     work.buffer.has_folds = True
@@ -202,10 +202,10 @@ def test_slow_polls_leave_half_of_the_time_to_other_keys() -> None:
         if item.key == "quick":
             item.partition.settle(item.revision, [item.revision])
             read(work, (next(revisions), "quick"), now_ms=now_ms)
-    assert 800 < spent_ms["quick"] < 1_200
+    assert 1_150 < spent_ms["quick"] < 1_450
 
 
-@pytest.mark.parametrize(("events_per_ms", "retries"), [(0, 200), (1, 10)])
+@pytest.mark.parametrize(("events_per_ms", "retries"), [(0, 200), (1, 4)])
 def test_failing_keys_leave_the_processor_to_busy_ones(events_per_ms: int, retries: int) -> None:
     """Slots are free all the time. This counts the retries of the second second."""
     work, times = one_partition(on_failure="block"), []

@@ -1,5 +1,6 @@
 """How the state machine lets jobs that compete for a key take turns."""
 
+from random import Random
 from typing import Any
 
 import pytest
@@ -23,10 +24,10 @@ class Worker(Driver):
         self.do("put", "total", b"1")
         self.leases: dict[int, tuple[str, int]] = {}
 
-    def lose(self, count: int, *effects: Any, queue: str = "q") -> list[int]:
+    def lose(self, count: int, *effects: Any, queue: str = "q", **options: Any) -> list[int]:
         """Submit jobs, and let each of them conflict once."""
         for _ in range(count):
-            self.do("job.submit", *submit(queue, "add").arguments)
+            self.do("job.submit", *submit(queue, "add", **options).arguments)
         self.do("group.join", f"job.{queue}", "w", 60_000)
         jobs = self.fetch(queue)
         for job_id in jobs:
@@ -57,6 +58,52 @@ def test_losers_run_one_at_a_time_and_oldest_first() -> None:
         assert worker.fetch() == [job_id]
         assert worker.settle(job_id, CURRENT, WRITE) == []
     assert not worker.connection.execute("SELECT * FROM conflict_queues").fetchall()
+
+
+@pytest.mark.parametrize("version", [15, 16])
+def test_tenants_take_turns(version: int) -> None:
+    """Within a tenant, the oldest goes first. Jobs without one count as a further tenant."""
+    worker = Worker(version=version)
+    tenants = {}
+    for tenant in ["large"] * 6 + ["small", None] * 2:
+        tenants[worker.do("job.submit", *submit("q", "add", tenant=tenant).arguments)[0]] = tenant
+    worker.do("group.join", "job.q", "w", 60_000)
+    for job_id in sorted(worker.fetch()):
+        assert worker.settle(job_id, STALE, WRITE)
+    order = []
+    while jobs := worker.fetch():
+        order += jobs
+        assert worker.settle(*jobs, CURRENT, WRITE) == []
+    assert sorted(order, key=lambda each: str(tenants[each])) == sorted(
+        tenants, key=lambda each: str(tenants[each])
+    )
+    assert len({tenants[each] for each in order[3:6]}) == (3 if version == 16 else 1)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_no_tenant_is_left_without_a_turn(seed: int) -> None:
+    """Runs overlap, lose, end without a write, and are cancelled. All jobs end."""
+    random, worker, running = Random(seed), Worker(), list[int]()
+    worker.do("queue.define", "q")
+    worker.do("group.join", "job.q", "w", 600_000)
+    for step in range(2_000):
+        if step < 150 and random.random() < 0.3:
+            tenant = random.choice([None, "a", "b", "c"])
+            worker.do("job.submit", *submit("q", "add", tenant=tenant).arguments)
+        running += worker.fetch()
+        members = worker.connection.execute("SELECT job FROM conflict_queues").fetchall()
+        if step > 150 and not (running or members):
+            break
+        if running and random.random() < 0.8:
+            effects = random.choice([(STALE, WRITE), (CURRENT, WRITE), (CURRENT, WRITE), ()])
+            worker.settle(running.pop(random.randrange(len(running))), *effects)
+        elif (
+            members and random.random() < 0.1 and (job := random.choice(members)[0]) not in running
+        ):
+            worker.do("job.cancel", "q", [job])
+        else:
+            worker.wait(random.choice([1, 10, 100]))
+    assert not members
 
 
 @pytest.mark.parametrize("version", [14, 15])

@@ -122,6 +122,14 @@ CALLS = [
         ],
     ),
     Scenario(
+        "a flood of calls beside an import",
+        8,
+        [
+            Stream("import", 1_000, work_s=0.1),
+            Stream("calls", 500, start_s=0.5, rate=100, work_s=0.1, timeout="2s"),
+        ],
+    ),
+    Scenario(
         "calls beside a short backlog",
         8,
         [
@@ -195,6 +203,15 @@ CONFLICTS = [
         [
             Stream("large", 200, work_s=0.05, updates=True),
             Stream("small", 1, start_s=2.5, work_s=0.02, updates=True),
+        ],
+        has_jobs=True,
+    ),
+    Scenario(
+        "tenants arrive during the first runs",
+        8,
+        [
+            Stream("large", 200, work_s=0.02, updates=True),
+            *(Stream(f"small{n}", 3, start_s=0.7, work_s=0.02, updates=True) for n in range(3)),
         ],
         has_jobs=True,
     ),
