@@ -35,6 +35,8 @@ from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed
 from tremula.values.encoding import keep_tail
 
+Reload = Callable[[int, Delivery | None], Delivery | None]
+"""Reads an event again, given its revision and its delivery without the payload."""
 _REMOVED: Final = refusal("retention has removed this event while it waited")
 
 
@@ -61,7 +63,7 @@ class Item:
     )
 
     # Set if its payload did not fit into the buffer. It is then in memory only during attempts.
-    reload: Callable[[int], Delivery | None] | None = None
+    reload: Reload | None = None
     guard: Guard | None = None  # set if the event is a call or a timer
     error: str | None = None  # set if the event failed permanently
     failures: tuple[Failure, ...] = ()  # failed attempts, if the cluster stores them
@@ -171,7 +173,7 @@ class Item:
         """Return its delivery with the payload, unless retention has removed that."""
         if self.reload is None or (self.delivery and self.delivery.event.data):
             return self.delivery
-        return self.reload(self.revision)
+        return self.reload(self.revision, self.delivery)
 
     def load(self) -> bool:
         """Keep the payload until `unload`. If it is gone, return False and let the event fail."""
@@ -346,7 +348,7 @@ class PartitionWork(OwnedPartition):
         self.bytes += item.buffered_bytes
         return item
 
-    def unload(self, item: Item, reload: Callable[[int], Delivery | None]) -> None:
+    def unload(self, item: Item, reload: Reload) -> None:
         """Take an event's payload out of the buffer."""
         self.bytes -= item.buffered_bytes
         item.buffered_bytes, item.reload = 0, reload

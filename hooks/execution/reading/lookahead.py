@@ -32,6 +32,7 @@ from tremula.runtime.api.delivery import TRIGGER_TOPIC, Delivery
 _CALLS_PER_TURN: Final = 256  # listed or admitted; then the event loop runs
 _SEARCHES_PER_TURN: Final = 16  # each takes up to 2 ms
 _RECHECK_MS: Final = 250  # for the keys that must wait
+_UNDECIDED_MS: Final = 10  # the same while a filter is being evaluated
 
 
 @dataclass(slots=True)
@@ -65,6 +66,7 @@ class Lookahead:
         self._due: deque[str] = deque()
         self._waiting: list[str] = []  # the other keys
         self._recheck_ms = 0
+        self._is_undecided = False  # a filter, in the last `_advance`
         # By key: no unread event up to this revision holds it. The oldest entries are dropped.
         self._clear_to: OrderedDict[str, int] = OrderedDict()
         self._admitted: deque[Item] = deque()
@@ -79,6 +81,8 @@ class Lookahead:
             self._recheck(now_ms)
         for _ in range(min(len(self._due), _SEARCHES_PER_TURN)):
             self._advance(self._due.popleft())
+            if self._is_undecided:
+                self._recheck_ms = min(self._recheck_ms, now_ms + _UNDECIDED_MS)
         if self._due or has_more:
             return now_ms + 1
         return self._recheck_ms if self._waiting else None
@@ -134,12 +138,12 @@ class Lookahead:
         """Search a part of the log for a key's events, and admit its calls up to there."""
         called, partition = self._keys[key], self._partition_of(key)
         assert partition is not None, "otherwise it has restarted"
-        called.awaited = 0
-        may_continue = self._has_capacity(partition) and self._search(key, partition)
+        called.awaited, self._is_undecided = 0, False
+        may_continue = self._has_capacity(key, partition) and self._search(key, partition)
         for _ in range(_CALLS_PER_TURN):
             if not called.calls or called.calls[0].revision > self._read_to(key, partition) + 1:
                 break
-            if not (self._has_capacity(partition) and self._admit(called.calls[0], partition)):
+            if not (self._has_capacity(key, partition) and self._admit(called.calls[0], partition)):
                 may_continue = False
                 break
             called.calls.popleft()
@@ -164,7 +168,7 @@ class Lookahead:
                 last, is_held = page.events[0].revision - 1, True
             elif page.next_revision is not None:
                 last, is_held = page.next_revision - 1, False
-        if is_held and not partition.others and self._work.definition.filter is None:
+        if is_held and not (partition.others or self._is_undecided):
             self._keys[key].awaited = last + 1  # nothing but the reader ends this wait
         self._clear_to[key] = last
         self._clear_to.move_to_end(key)
@@ -207,6 +211,7 @@ class Lookahead:
         if guard is not None and not guard.is_current():
             return False
         verdict = work.selection.select(work.definition, delivery, guard, HandlerMetrics())
+        self._is_undecided |= verdict is None
         return verdict is None or verdict.is_wanted
 
     def _admit(self, guard: Guard, partition: PartitionWork) -> bool:
@@ -218,6 +223,7 @@ class Lookahead:
         if delivery is None or is_read or work.has_seen(partition, delivery.order_key, revision):
             return True
         if not work.accept(delivery, partition, guard):
+            self._is_undecided = True
             return False
         if item := partition.open.get(revision):
             self._admitted.append(item)
@@ -227,12 +233,13 @@ class Lookahead:
     def _read_to(self, key: str, partition: PartitionWork) -> int:
         return max(self._work.position_of(partition), self._clear_to.get(key, 0))
 
-    def _has_capacity(self, partition: PartitionWork) -> bool:
+    def _has_capacity(self, key: str, partition: PartitionWork) -> bool:
         """Leave most of the buffer to the backlog, and some completions to the running events."""
         admitted = self._admitted
         while admitted and admitted[0].state is GONE:
             admitted.popleft()
-        has_space = 4 * len(admitted) <= self._work.buffer.waiting_max
+        divisor = 8 if key in partition.queues else 4  # so busy keys leave some to idle ones
+        has_space = divisor * len(admitted) <= self._work.buffer.waiting_max
         return has_space and len(partition.completed_above) < COMPLETIONS_MAX // 2
 
     def _partition_of(self, key: str) -> PartitionWork | None:

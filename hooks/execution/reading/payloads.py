@@ -19,12 +19,14 @@ class PayloadReader:
         """Forget the last read. Each turn of the service calls this."""
         self._slice = {}
 
-    def read(self, revision: int) -> Delivery | None:
+    def read(self, revision: int, unloaded: Delivery | None) -> Delivery | None:
         """Return the delivery at a revision, or None if retention has removed it."""
         event = self._read_event(revision)
         if event is None:
             return None
         if event.topic in ADDRESSED:
+            if unloaded and unloaded.event._replace(data=event.data) == event:
+                return unloaded._replace(event=event)  # it is not the addressee, so it gets this
             return to_redelivery(event, self._read_event)
         return to_delivery(event)
 

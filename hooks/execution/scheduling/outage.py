@@ -1,7 +1,7 @@
 """Limit the keys that use up their attempts while all of them fail (README.md, "Outages")."""
 
 from collections.abc import Mapping
-from itertools import islice
+from itertools import takewhile
 from typing import Final
 from zlib import crc32
 
@@ -20,7 +20,6 @@ class Outage:
         self.probe_ms = 0  # when the next probe is due
         self._keys_max = keys_max
         self._probe: KeyQueue | None = None
-        self._probes = 0
         self._probed_at = 0  # the revision of the last probe
 
     @property
@@ -48,19 +47,14 @@ class Outage:
         if not self.is_on:
             # Events that were published together tend to be alike, so start near the last probe.
             return sorted(waiting, key=lambda key: abs(key.events[0].revision - self._probed_at))
-        if self.unstored >= self._keys_max:
-            return []
-        admitted = [*islice(waiting, self._keys_max - len(self.retrying))]
-        self.retrying.update(admitted)
-        return admitted
+        return [*takewhile(self._admit, waiting)]
 
     def choose_probe(self, waiting: Mapping[KeyQueue, None], now_ms: int) -> KeyQueue | None:
         """Return the next probe if it is due: in turn the newest key, and any other."""
         if not waiting or now_ms < self.probe_ms:
             return None
         self.probe_ms = now_ms + PROBE_INTERVAL_MS
-        self._probes += 1
-        position = -1 if self._probes % 2 else crc32(b"%d" % self._probes) % len(waiting)
+        position = -1 if now_ms // PROBE_INTERVAL_MS % 2 else crc32(b"%d" % now_ms) % len(waiting)
         self._probe = [*waiting][position]
         self._probed_at = self._probe.events[0].revision
         return self._probe

@@ -8,7 +8,7 @@ from statistics import median
 from typing import Final
 
 from hooks.execution.events.partition import Item
-from hooks.execution.events.states import ItemState, KeyState
+from hooks.execution.events.states import KeyState
 from hooks.execution.scheduling.turns import TurnQueue, Turns
 
 _SAMPLES: Final = 5  # the estimate is their median, so one or two slow calls do not change it
@@ -22,9 +22,8 @@ class Overload:
         self.is_measuring = False  # from the first expiry on
         self._turns = turns
         self._overloaded: dict[TurnQueue, int] = {}  # until then, skips may have emptied it
-        # By function: how long its last calls took from the start to the commit.
+        # By function: how long its last calls took.
         self._took_ms = defaultdict[str | None, deque[int]](lambda: deque([0] * _SAMPLES, _SAMPLES))
-        self._uncommitted: deque[tuple[Item, str | None, int]] = deque()  # with their starts
 
     def record_expiry(self, call: Item) -> None:
         self.is_measuring = call.queue.is_overloaded = True
@@ -55,10 +54,5 @@ class Overload:
             self._overloaded[queue] = in_time_ms
         return is_late
 
-    def record_success(self, call: Item, started_ms: int) -> None:
-        self._uncommitted.append((call, call.function_in(self._turns.definition), started_ms))
-
-    def record_commits(self, now_ms: int) -> None:
-        while self._uncommitted and self._uncommitted[0][0].state is not ItemState.FINISHED:
-            _, function, started_ms = self._uncommitted.popleft()
-            self._took_ms[function].append(now_ms - started_ms)
+    def record_success(self, call: Item, took_ms: int) -> None:
+        self._took_ms[call.function_in(self._turns.definition)].append(took_ms)

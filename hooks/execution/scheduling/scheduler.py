@@ -199,8 +199,6 @@ class Scheduler:
             self._note_arrivals()
             for partition in self.batches.end_filling():
                 self.recheck_batch(partition)
-        if self.overload.is_measuring:
-            self.overload.record_commits(now_ms)
         if not self.waiting:
             return
         self._fire_timers(now_ms)
@@ -381,7 +379,7 @@ class Scheduler:
         """Return a key that may join the turn of `head`. Hot path."""
         if head in self.conflicts.by_key:
             return self.conflicts.by_key[head].waiting.first()
-        key = next(iter(self.turns.running[head].queue.keys), None)
+        key = next(iter(self.turns.running[head][0].keys), None)
         return None if key is None or key.was_passed_over or key in self.conflicts.by_key else key
 
     def _is_handler_held(self, shaped: Shaping) -> bool:

@@ -1,7 +1,7 @@
 """Choose the ready key that gets the next free slot (README.md, "Turns"). No I/O."""
 
 from collections import OrderedDict, defaultdict
-from typing import Final, NamedTuple
+from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.events.partition import Item, KeyQueue
@@ -9,8 +9,7 @@ from hooks.execution.events.states import KeyState
 from hooks.execution.scheduling.key_heap import KeyHeap
 from hooks.execution.scheduling.outage import PROBE_INTERVAL_MS
 
-_SNOOZE_WEIGHT: Final = 2  # a turn that ends in another snooze costs so many times its duration
-_FAILURE_WEIGHT: Final = 8  # the same for another failure, and the size of the token bucket
+_FAILURE_WEIGHT: Final = 8  # a failed retry costs so many times its duration; also the bucket size
 _BUSY_MS_PER_EVENT: Final = 3  # a failure costs processor time, so even free slots may be needed
 
 
@@ -21,16 +20,11 @@ class TurnQueue:
         self.keys: OrderedDict[KeyQueue, None] = OrderedDict()
         self.repeating = KeyHeap()  # a queue has either these or `keys`
         self.used_ms = 0
-        self.turn_ms = 0  # the duration of its last turn
+        self.running = 0  # turns
+        self.charged_to_ms = 0
 
     def first(self) -> KeyQueue | None:
         return next(iter(self.keys), None) or self.repeating.first()
-
-
-class _Turn(NamedTuple):
-    queue: TurnQueue
-    prepaid_ms: int
-    may_lose: bool  # its success proves nothing, because the cluster tends to return it
 
 
 class Turns:
@@ -41,11 +35,12 @@ class Turns:
         self.interval_ms = 0  # between two turns, at the handler's `rate`
         self.events, self._retries, self._failing = TurnQueue(), TurnQueue(), TurnQueue()
         self.others: dict[KeyQueue, TurnQueue] = {}  # the ready keys that are not in `events`
-        self.running: dict[KeyQueue, _Turn] = {}  # by the key that leads the turn
+        # By the key that leads the turn: its queue, and whether the cluster tends to return it.
+        self.running: dict[KeyQueue, tuple[TurnQueue, bool]] = {}
         self.following = 0  # events that are in a series, and have not started
         self._calls = defaultdict[str | None, TurnQueue](TurnQueue)  # by function
         self._level_ms = 0  # an idle queue saves up no time: it counts as having used this much
-        self._tokens_full_ms = 0  # when the token bucket of the failing keys will be full
+        self._token_due_ms = 0  # from when the bucket of the failing keys has a token
         self._busy_until_ms = 0
 
     def __bool__(self) -> bool:
@@ -80,23 +75,22 @@ class Turns:
         queues = (*self._calls.values(), self.events, self._retries, self._failing)
         ready = [each for each in queues if self._may_start(each.first())]
         is_contended = len(ready) > 1 or self.following or now_ms < self._busy_until_ms
-        if is_contended and now_ms < self._next_token_ms and self._failing in ready:
+        if is_contended and now_ms < self._token_due_ms and self._failing in ready:
             ready.remove(self._failing)
-        if not ready:
-            return None
-        return min(ready, key=lambda each: max(each.used_ms, self._level_ms)).first()
+        return min(ready, key=lambda each: self._rank(each, now_ms)).first() if ready else None
 
     def begin(self, key: KeyQueue, queue: TurnQueue, now_ms: int) -> None:
-        """Charge a queue for the expected duration of a turn, and for the `rate`. Hot path."""
-        self._level_ms = max(self._level_ms, queue.used_ms)
-        prepaid_ms = (key.turn_ms if key.is_repeating else queue.turn_ms) * self._weight(queue)
-        self.running[key] = _Turn(queue, prepaid_ms, key.events[0].may_lose)
-        rate_ms = self.interval_ms * self.definition.concurrency * self._weight(queue)
+        """Start to charge a queue for a turn, which also costs its part of the `rate`. Hot path."""
+        rate_ms = self.interval_ms * self.definition.concurrency * self._charge(queue, now_ms)
+        queue.running += 1
+        self.running[key] = queue, key.events[0].may_lose
         if queue is self._failing:
             rate_ms //= 2  # its token has paid for the rest
-            full_ms = max(now_ms, self._tokens_full_ms) + self._token_ms
-            self._tokens_full_ms = min(full_ms, now_ms + _FAILURE_WEIGHT * self._token_ms)
-        queue.used_ms = self._level_ms + prepaid_ms + max(1, rate_ms)  # no turn is free
+            token_ms = max(PROBE_INTERVAL_MS, _FAILURE_WEIGHT * self.interval_ms)
+            due_ms = max(self._token_due_ms, now_ms - (_FAILURE_WEIGHT - 1) * token_ms)
+            self._token_due_ms = min(due_ms, now_ms) + token_ms
+        self._level_ms = max(self._level_ms, queue.used_ms)
+        queue.used_ms = self._level_ms + max(1, rate_ms)  # no turn is free
         if not key.is_repeating:
             self.count_started(1, now_ms)
 
@@ -106,39 +100,40 @@ class Turns:
         self._busy_until_ms = min(until_ms, now_ms + PROBE_INTERVAL_MS)
 
     def end(self, key: KeyQueue, now_ms: int, state: KeyState) -> None:
-        """Correct the charge for a turn, after which its key has this state. Hot path."""
-        queue, prepaid_ms, may_lose = self.running.pop(key)
-        queue.turn_ms = now_ms - key.turn_began_ms
-        queue.used_ms += queue.turn_ms * self._weight(queue) - prepaid_ms
+        """Settle the charge for a turn, after which its key has this state. Hot path."""
+        queue, may_lose = self.running.pop(key)
+        self._charge(queue, now_ms)
+        queue.running -= 1
+        turn_ms = now_ms - key.turn_began_ms
         if queue is not self._retries and queue is not self._failing:
             if len(queue.keys) == len(self.events.keys) + len(self.others):  # it has delayed no one
                 self._level_ms = max(self._level_ms, queue.used_ms)
         elif may_lose or state is KeyState.RETRY:
-            queue.used_ms += queue.turn_ms * (_FAILURE_WEIGHT - 1)
+            if queue is self._retries:  # the key leaves them, so they must not pay for its hanging
+                turn_ms = min(turn_ms, PROBE_INTERVAL_MS)
+            queue.used_ms += turn_ms * (_FAILURE_WEIGHT - 1)
         elif state is KeyState.SNOOZE:
-            queue.used_ms += queue.turn_ms * (_SNOOZE_WEIGHT - 1)
+            queue.used_ms += turn_ms  # so that polls get a third of the time beside other keys
         elif queue is self._failing:
-            self._tokens_full_ms = 0
+            self._token_due_ms = 0
 
     def due_ms(self, now_ms: int) -> int | None:
-        """Return when a failing key may get a turn that it cannot get now, or None."""
-        if now_ms >= self._next_token_ms or not self._failing.first():
-            return None
-        return min(each for each in (self._next_token_ms, self._busy_until_ms) if each > now_ms)
+        """Return when a failing key gets the token that it lacks, or None."""
+        return self._token_due_ms if now_ms < self._token_due_ms and self._failing.first() else None
 
-    @property
-    def _token_ms(self) -> int:
-        return max(PROBE_INTERVAL_MS, _FAILURE_WEIGHT * self.interval_ms)
+    def _rank(self, queue: TurnQueue, now_ms: int) -> int:
+        """Count each running turn in advance, or one queue would get all free slots."""
+        advance_ms = self._charge(queue, now_ms) * queue.running * PROBE_INTERVAL_MS
+        return max(queue.used_ms, self._level_ms) + advance_ms
 
-    @property
-    def _next_token_ms(self) -> int:
-        return self._tokens_full_ms - (_FAILURE_WEIGHT - 1) * self._token_ms
-
-    def _weight(self, queue: TurnQueue) -> int:
-        """Return by how much to multiply a charge, so that all calls together get one share."""
-        if queue is self.events or queue in (self._retries, self._failing):
-            return 1
-        return 1 + sum(1 for each in self._calls.values() if each.keys and each is not queue)
+    def _charge(self, queue: TurnQueue, now_ms: int) -> int:
+        """Charge for the running turns. The returned weight gives all calls together one share."""
+        weight = 1
+        if queue is not self.events and queue not in (self._retries, self._failing):
+            weight += sum(1 for each in self._calls.values() if each.keys and each is not queue)
+        queue.used_ms += (now_ms - queue.charged_to_ms) * queue.running * weight
+        queue.charged_to_ms = now_ms
+        return weight
 
     def _may_start(self, key: KeyQueue | None) -> bool:
         """Keep one slot free of the keys that have failed slowly."""

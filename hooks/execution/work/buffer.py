@@ -9,19 +9,18 @@
 `scheduling/README.md` says which events count. Reading resumes at half of a limit.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain, islice, repeat
 from operator import attrgetter
 from typing import Final
 
 from hooks.configuration.terms import OrderBy
-from hooks.execution.events.partition import Item, PartitionWork
+from hooks.execution.events.partition import Item, PartitionWork, Reload
 from hooks.execution.events.states import KeyState
 from hooks.execution.scheduling.scheduler import Scheduler
 from hooks.execution.transactions.conflicts import Transactions
 from hooks.limits import SNOOZED_EVENT_BYTES, SNOOZED_EVENTS_MAX, HookLimits
 from tremula.limits.events import INTEGER_MAX
-from tremula.runtime.api.delivery import Delivery
 
 _unfinished_of: Final = attrgetter("unfinished")
 _events_of: Final = attrgetter("events")
@@ -45,7 +44,7 @@ class Buffer:
         self.bytes_left = 0
         self.has_folds = False  # whether all members of the group understand folds
         self.waiting_max = min(SNOOZED_EVENTS_MAX, bytes_max // SNOOZED_EVENT_BYTES)
-        self.reload: Callable[[int], Delivery | None] | None = None  # None for a hook on keys
+        self.reload: Reload | None = None  # None for a hook on keys
         self._partitions = partitions
         self._scheduler = scheduler
         self._transactions = transactions

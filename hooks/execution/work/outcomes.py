@@ -131,7 +131,7 @@ class Outcomes:
         if self._scheduler.definition.report_executions:
             newest.took_ms = took_ms
         if self._scheduler.overload.is_measuring and newest.is_call:
-            self._scheduler.overload.record_success(newest, now_ms - took_ms)
+            self._scheduler.overload.record_success(newest, took_ms)
         self.key_changes.record(items)
         self.finish(items, now_ms)
 

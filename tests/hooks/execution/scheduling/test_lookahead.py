@@ -26,6 +26,7 @@ from tremula import (
     publish,
     send,
 )
+from tremula.jobs.options import JSON
 from tremula.testing import Cluster, SimulatedCluster
 
 pytestmark = pytest.mark.slow
@@ -116,6 +117,37 @@ def test_an_event_that_the_filter_excludes_holds_no_call() -> None:
         assert await is_served(client, "k")
 
     Application(filter="json != 7").run(scenario)
+
+
+def test_calls_pass_while_their_filter_runs_in_another_process() -> None:
+    """Large payloads go to the evaluator, one at a time."""
+
+    async def call(client: Any, key: str) -> None:
+        await client.call("work", b"0".ljust(70_000), key=key, content_type=JSON, timeout="1s")
+
+    async def scenario(cluster: Cluster, client: Any) -> None:
+        await import_events(client)
+        async with trio.open_nursery() as nursery:
+            for n in range(12):
+                nursery.start_soon(call, client, f"k{n}")
+
+    Application(filter="json != 7").run(scenario)
+
+
+def test_the_calls_of_a_busy_key_leave_space_for_idle_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are more than may pass the backlog at one time."""
+    monkeypatch.setattr("hooks.execution.work.buffer.SNOOZED_EVENTS_MAX", 160)
+
+    async def scenario(cluster: Cluster, client: Any) -> None:
+        await import_events(client)
+        async with trio.open_nursery() as nursery:
+            for _ in range(60):
+                nursery.start_soon(partial(client.call, "work", 4, key="busy", timeout="10m"))
+            await cluster.sleep(0.5)
+            assert await is_served(client, "idle")
+            nursery.cancel_scope.cancel()
+
+    Application().run(scenario)
 
 
 @pytest.mark.parametrize(

@@ -6,11 +6,15 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+import tremula
 from hooks.execution.work.handler_work import HandlerWork
+from hooks.limits import HookLimits
 from tests.harness.waiting import until
 from tests.hooks.deploys.declaring import declare, start
 from tests.hooks.fleet import Fleet, running_fleet
 from tremula import HookContext, Snooze
+from tremula.events.addressing import CALLED
+from tremula.testing import Cluster, SimulatedCluster
 
 BUFFER_BYTES = 100_000
 
@@ -101,3 +105,33 @@ async def test_the_newest_of_coalesced_events_keeps_its_payload(clock: MockClock
         written = write(fleet, 12, 4, 60_000)
         await fleet.until_done("h")
         assert sorted(hook.handled) == sorted(written[-4:])
+
+
+@pytest.mark.slow
+def test_a_hook_on_the_events_of_calls_gets_those_and_not_the_calls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Only its addressee gets the call that is inside such an event."""
+    defaults = HookLimits.__init__.__kwdefaults__ | {"buffered_bytes_max": BUFFER_BYTES}
+    monkeypatch.setattr(HookLimits.__init__, "__kwdefaults__", defaults)
+    audited: list[str] = []
+
+    @tremula.hook("work")
+    async def work(context: HookContext) -> None:
+        pass
+
+    @tremula.hook(CALLED, backoff=["5s"])
+    async def audit(context: HookContext) -> None:
+        if context.attempt == 1:
+            raise ConnectionError
+        audited.append(context.topic)
+
+    async def play(cluster: Cluster) -> None:
+        await cluster.settle()
+        async with cluster.client() as client:
+            for n in range(20):
+                await client.call("work", b"x" * 10_000, key=f"k{n}")
+        await cluster.sleep(10)
+
+    SimulatedCluster(1).run(play, hooks=[work, audit], nodes=1)
+    assert audited == [CALLED] * 20

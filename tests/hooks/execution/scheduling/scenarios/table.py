@@ -91,6 +91,16 @@ RETRIES = [
         HOUR,
     ),
     Scenario(
+        "a first retry hangs",
+        24,
+        [
+            Stream("backlog", 600, keys=6, work_s=0.1),
+            Stream("flaky", 40, rate=2, failures=1),
+            Stream("hanging", 1, start_s=0.05, work_s=5, failures=2),
+        ],
+        {"concurrency": 4, "timeout": "30s", "backoff": ["100ms"]},
+    ),
+    Scenario(
         "a new key while many recover, one slot",
         10,
         [Stream("down", 200, work_s=0.02, down_s=4), Stream("healthy", 12, start_s=5, rate=4)],
@@ -136,6 +146,16 @@ CALLS = [
             Stream("backlog", 200, work_s=0.2),
             Stream("calls", 10, start_s=0.5, rate=4, timeout="2s"),
         ],
+    ),
+    Scenario(
+        "one long call among quick ones",
+        22,
+        [
+            Stream("backlog", 700, keys=6, work_s=0.1),
+            Stream("quick", 90, start_s=0.2, rate=5, timeout="2s"),
+            Stream("long", 1, like="quick", start_s=1.05, work_s=12, timeout="30s"),
+        ],
+        {"concurrency": 4, "timeout": "30s"},
     ),
     Scenario(
         "a flood of calls beside a backlog",
