@@ -33,6 +33,7 @@ from pubsub.group_state import (
     handovers,
     inheritance,
     job_definitions,
+    job_overlaps,
     job_tables,
     key_rates,
     leasing_groups,
@@ -85,6 +86,7 @@ SCHEMA: Final = (
     + event_jobs.SCHEMA
     + rates.SCHEMA
     + job_definitions.SCHEMA
+    + job_overlaps.SCHEMA
     + failed_changes.SCHEMA
     + first_failures.SCHEMA
     + worker_losses.SCHEMA
@@ -107,6 +109,7 @@ _TABLES_BY_GROUP: Final = (
     *job_tables.TABLES_BY_GROUP,
     *event_jobs.TABLES_BY_GROUP,
     *job_definitions.TABLES_BY_GROUP,
+    *job_overlaps.TABLES_BY_GROUP,
     *failed_changes.TABLES_BY_GROUP,
     *first_failures.TABLES_BY_GROUP,
     *worker_losses.TABLES_BY_GROUP,

@@ -36,6 +36,7 @@ class Options:
     interference: tuple[str, ...] = ()  # see node/workloads/interference.py
     lasting_faults: tuple[str, ...] = ()  # of the liveness phase, one for each faulty node
     troubles: tuple[str, ...] = ()  # see node/workloads/liveness/troubles.py
+    lost_worker: tuple[str, ...] = ()  # a fault and a function; see lost_workers.py there
 
     @classmethod
     def draw_core(cls, random: Random, nodes: int, kinds: Sequence[str]) -> Options:

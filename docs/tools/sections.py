@@ -12,9 +12,11 @@ from docs.tools.tables import code_list, escape, table
 from simulation.node.workloads.liveness.bounds import (
     BOUNDS,
     FAILOVER_S,
+    LOST_WORKER_DELAYS,
     SESSION,
     SLOW_NODE,
     SUSPECTED_S,
+    Delay,
 )
 from tremula.defaults import OPTIONS, VERSIONS, variable_of
 from tremula.errors import REGISTRY, TremulaError, field_names
@@ -42,13 +44,17 @@ def render_events(prefix: str) -> str:
     return "\n\n".join(blocks)
 
 
+def _name_delays(delays: tuple[Delay, ...]) -> str:
+    return ", and ".join(f"{delay.name} ({delay.seconds:g} s)" for delay in delays)
+
+
 def render_longest_waits() -> str:
     rows = [
         (
             bound.until,
             f"{bound.usual_s:g} s",
             f"{bound.failover_s:g} s",
-            ", and ".join(f"{delay.name} ({delay.seconds:g} s)" for delay in bound.delays),
+            _name_delays(bound.delays),
         )
         for bound in BOUNDS.values()
     ]
@@ -63,6 +69,9 @@ def render_longest_waits() -> str:
         f" A node that has been out of service for {FAILOVER_S:g} s adds nothing."
         f" One that slows down can keep its session {SLOW_NODE.seconds:g} s longer,"
         f" for {SLOW_NODE.name}."
+        f" A job whose worker is lost also waits for {_name_delays(LOST_WORKER_DELAYS['plain'])},"
+        f" or with `overlap` for {_name_delays(LOST_WORKER_DELAYS['overlap'])}."
+        " After a restart of that worker, it waits for neither."
     )
 
 

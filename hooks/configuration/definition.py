@@ -220,8 +220,8 @@ class HandlerDefinition:
     overlap: bool = setting(
         boolean,
         False,
-        "After a failure of a node or worker, run its events again without waiting for its lease."
-        " Two attempts for one key may then overlap, of which only one commits.",
+        "After a failure of a node or worker, run its events or jobs again without waiting for its"
+        " lease. Two attempts for one key may then overlap, of which only one commits.",
     )
     max_hops: int = setting(
         integer(EFFECT_HOPS_MAX, DECLARED_HOPS_MAX),

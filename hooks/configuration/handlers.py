@@ -21,8 +21,8 @@ _GROUP_KEYS: Final = {
     "renamed_from": _KEYS["renamed_from"]._replace(parser=hook_groups.renamed_from),
 }
 _NO_OVERLAP: Final = (
-    'requires a function or command with scope = "cluster" and several partitions, and without'
-    " keys, batches, debounce, throttle or jobs"
+    'requires a job function, or a function or command with scope = "cluster" and several'
+    ' partitions, and without keys, batches, debounce, throttle or execution_mode = "job"'
 )
 
 
@@ -65,7 +65,7 @@ def parse_handler(
         values["after"] = tuple(name.removeprefix(IN_WORKER) for name in after)
         values["after_workers"] = tuple(name for name in values["after"] if name not in after)
     handler = HandlerDefinition(**values, has_own_concurrency="concurrency" in table)
-    if handler.overlap and not handler.hands_over_keys:
+    if handler.overlap and handler.gets_events and not handler.hands_over_keys:
         reader.problem("overlap", _NO_OVERLAP)
         return None, reader.problems
     return handler, []

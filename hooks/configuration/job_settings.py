@@ -22,7 +22,7 @@ NO_TOPIC: Final = "hooks.queue"
 JOB_TOPIC_PREFIX: Final = "hooks.job."
 _QUEUE_HANDLER_KEYS: Final = (
     "name", "type", "version", "scope", "selector", "concurrency", "timeout_ms", "enabled",
-    "required", "execution_mode", "queue", "job",
+    "required", "execution_mode", "queue", "job", "overlap",
 )  # fmt: skip
 """The keys that apply to a handler of a queue, in addition to the keys of its type."""
 _DIRECT_MODE_KEYS: Final[tuple[str, ...]] = (

@@ -191,4 +191,5 @@ def _policy_of(handler: HandlerDefinition) -> Policy:
         defaults=handler.job_defaults,
         schedules=handler.job_schedules,
         former_address=handler.job_former_address,
+        overlap=handler.overlap,
     )

@@ -2,14 +2,12 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from hashlib import blake2b
 from typing import Final
 
 import trio
 
 from hooks.configuration.definition import HandlerDefinition, group_name
 from hooks.execution.events.survivors import Survivor, Survivors
-from hooks.execution.membership.resumption import IDENTITY_BYTES
 from hooks.ports import ClusterPort
 from pubsub import groups
 from pubsub.group_state.heirs import is_addressed_to
@@ -18,11 +16,6 @@ from tremula.runtime.api.context import DRY_RUN_TOKEN
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 
 _SLICE: Final = 64  # events that are looked up before Raft can run again
-
-
-def identity_of(principal: str, secret: bytes) -> str:
-    """Return the part of a member's name that only this worker can get."""
-    return blake2b(f"{principal}\0".encode() + secret, digest_size=IDENTITY_BYTES).hexdigest()
 
 
 async def sort_survivors(

@@ -24,7 +24,7 @@ from pubsub.consumer_groups.competing_settle import ack, settle
 from pubsub.consumer_groups.losses import count_lost_redelivery
 from pubsub.event_summaries import BATCHES, EventSummary
 from pubsub.group_state import competing_tables as tables
-from pubsub.group_state import leasing_groups
+from pubsub.group_state import job_overlaps, leasing_groups
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, PendingFields
 from pubsub.group_state.group_settings import JOBS, is_stopped_sql
 from pubsub.group_state.queue import Queue, next_start_ms
@@ -128,7 +128,7 @@ def fetch(
         return Rejection(
             "unknown_member", f'member "{shown}" has no session in group "{row.name}"; it must join'
         )
-    if row.paused:
+    if row.paused or job_overlaps.skips_fetch(apply, row.id, member):
         return [0, 0, []]
     if isinstance(row, Queue):
         events = row.claim(member, events_max, bytes_max)
@@ -144,6 +144,7 @@ def fetch(
         deadline_ms = apply.elapsed_ms + row.settings.lease_ms
         row.in_flight += len(events)
         row.lease(member, row.token, deadline_ms, events)
+        job_overlaps.expect_heartbeat(apply, row.id, member)
     row.store()
     token = row.token if events else 0
     leased: list[list[Any]] = [[revision, attempt] for revision, attempt, _, _ in events]

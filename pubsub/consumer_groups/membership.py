@@ -25,7 +25,7 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases, sleeping
-from pubsub.group_state import group_settings, handovers, job_definitions
+from pubsub.group_state import group_settings, handovers, job_definitions, job_overlaps
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_tables import Group, unknown_group
 from pubsub.group_state.handovers import Declaration, Status
@@ -215,6 +215,17 @@ def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
     return removed
 
 
+def expire_now(apply: Apply, member: str, group: str | None = None) -> None:
+    """End a member's session early, or only its part in `group`, because its code has ended."""
+    if group is None:
+        query = "UPDATE group_sessions SET deadline_ms = min(deadline_ms, ?) WHERE member = ?"
+        apply.connection.execute(query, (apply.elapsed_ms, member))
+        expire(apply, apply.elapsed_ms)
+    elif row := tables.load_group(apply.connection, group):
+        _leave_groups(apply, member, [row], left=False)
+        _release_leases(apply)
+
+
 def rebalance(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
     """Rebalance a bounded number of groups whose cooldown has ended, and return how many."""
     if not is_count(up_to_elapsed_ms):
@@ -340,6 +351,7 @@ def _remove(apply: Apply, member: str, row: Group, *, left: bool) -> None:
     handovers.forget_member(apply.connection, row.id, member)
     competing_leases.end_leases(apply, row.id, member, left=left)
     job_definitions.remove_worker(apply, row.id, member)
+    job_overlaps.forget_member(apply.connection, row.id, member)
     if apply.version >= tables.CHANGES_NAMED_SINCE:  # its stream may be idle
         tables.record_change(apply, row.name)
 
@@ -364,6 +376,7 @@ def _fence_previous_run(apply: Apply, row: Group, member: str) -> Group:
     connection = apply.connection
     competing_leases.end_leases(apply, row.id, member, left=False)
     job_definitions.remove_worker(apply, row.id, member)
+    job_overlaps.forget_member(connection, row.id, member)
     handovers.forget_member(connection, row.id, member)
     token = row.token
     changed: list[Partition] = []

@@ -6,7 +6,8 @@ from typing import Any, Final
 import apsw
 
 from pubsub.apply import Apply
-from tremula.jobs.backoff import Backoff
+from pubsub.group_state.competing_tables import CompetingGroup
+from tremula.jobs.backoff import Backoff, Retries
 
 JITTER_SINCE: Final = 12
 SCHEMA: Final = """
@@ -39,3 +40,11 @@ def define(apply: Apply, group_id: int, options: Mapping[str, Any]) -> None:
             "INSERT INTO job_backoffs VALUES(?1, 0, ?2) ON CONFLICT DO UPDATE SET max_ms = ?2",
             (group_id, options["backoff_max_ms"]),
         )
+
+
+def retries_of(
+    connection: apsw.Connection, queue: CompetingGroup, policy: Mapping[str, Any]
+) -> Retries:
+    """Return the retry policy of a job with these options."""
+    delays = of_queue(connection, queue.id, queue.settings.backoff_ms)
+    return Retries(queue.settings.max_deliveries, delays).with_options(policy)

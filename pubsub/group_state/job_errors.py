@@ -5,7 +5,7 @@ from typing import Final
 from pubsub.apply import Apply
 from pubsub.group_state import group_tables
 from pubsub.group_state.job_tables import JobRow
-from tremula.limits.events import JOB_FAILURES_MAX
+from tremula.limits.events import JOB_FAILURES_MAX, JOB_LOG_BYTES_MAX
 from tremula.values.units import format_duration
 
 LOSS_EXPLAINED_SINCE: Final = 10  # entry version
@@ -33,6 +33,18 @@ def store_error(apply: Apply, job: JobRow, error: str) -> None:
         )
     if log is not None:
         execute("UPDATE job_notes SET log = '', progress = NULL WHERE id = ?", (job.id,))
+
+
+def append_to_log(apply: Apply, job_id: int, text: str, progress: int | None = None) -> None:
+    """Add text to the log of a job's attempt, which `store_error` keeps if that fails."""
+    execute = apply.connection.execute
+    written = execute("SELECT log FROM job_notes WHERE id = ?", (job_id,)).get or ""
+    log = (written + text).encode("utf-8", "replace")[-JOB_LOG_BYTES_MAX:].decode(errors="ignore")
+    execute(
+        "INSERT INTO job_notes VALUES(?1, ?2, ?3, NULL) ON CONFLICT(id)"
+        " DO UPDATE SET progress = coalesce(?2, progress), log = ?3",
+        (job_id, progress, log),
+    )
 
 
 def explain_loss(apply: Apply, lease_ms: int) -> str:

@@ -43,7 +43,6 @@ from pubsub.group_state.job_errors import explain_loss, store_error
 from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.worker_limits import WorkerLimits
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
-from tremula.jobs.backoff import Retries
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, RUNNING, SCHEDULED, rank_of
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import INTEGER_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
@@ -338,8 +337,7 @@ class Queue(CompetingGroup):
         if job.is_cancelling:
             self._end([job.id], CANCELLED)
             return
-        delays = backoff.of_queue(self._apply.connection, self.id, self.settings.backoff_ms)
-        retries = Retries(self.settings.max_deliveries, delays).with_options(policy)
+        retries = backoff.retries_of(self._apply.connection, self, policy)
         if delay_ms is None:
             delay_ms = retries.backoff.delay_ms(job.id, job.attempt)
         if retries.is_last(job.attempt) or self._exceeds_max_age(job, policy, delay_ms):

@@ -14,7 +14,7 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases
 from pubsub.group_state import conflict_queues, deadlines, failed_changes, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
-from pubsub.group_state.job_errors import store_error
+from pubsub.group_state.job_errors import append_to_log, store_error
 from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.queue import Queue
 from pubsub.job_extension import CancelRequest
@@ -25,7 +25,6 @@ from tremula.events.topics import did_you_mean
 from tremula.jobs.states import DEAD, RUNNING, SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX, job_options_at
 from tremula.limits.events import (
-    JOB_LOG_BYTES_MAX,
     JOBS_CHANGED_MAX,
     JOBS_DUE_MAX,
     JOBS_OVERDUE_MAX,
@@ -190,14 +189,7 @@ def report_progress(
         return malformed("job.note: progress must be from 0 to 100")
     if not competing_leases.is_leased(apply, found, member, token, job_id):
         return Rejection("fenced", f"the lease with token {token} has expired")
-    execute = apply.connection.execute
-    written = execute("SELECT log FROM job_notes WHERE id = ?", (job_id,)).get or ""
-    log = (written + text).encode("utf-8", "replace")[-JOB_LOG_BYTES_MAX:].decode(errors="ignore")
-    execute(
-        "INSERT INTO job_notes VALUES(?1, ?2, ?3, NULL) ON CONFLICT(id)"
-        " DO UPDATE SET progress = coalesce(?2, progress), log = ?3",
-        (job_id, progress, log),
-    )
+    append_to_log(apply, job_id, text, progress)
     return not found.is_cancelling(job_id)
 
 

@@ -26,7 +26,8 @@ Later formats add:
   takes no options from its definition, an event whose worker was lost, and a group of hooks with
   a timer, a finished call and a waiting one
 - 15: a hazard, and a run that waits for its call to that group
-- 16: a run that has a fallback, and is dead after its cleanup, of a workflow with a former name
+- 16: a run that has a fallback, and is dead after its cleanup, of a workflow with a former name;
+  a job that was taken from a silent worker
 """
 
 from __future__ import annotations
@@ -162,6 +163,7 @@ async def make(target: Path) -> None:
                 await make_run(client)
                 await make_calling_run(client)
                 await make_undone_run(client)
+                await make_suspicion(client)
                 await make_former_token(cluster, client)
                 operator = await make_access(client)
                 async with connect(cluster, operator) as second:
@@ -461,6 +463,18 @@ async def make_undone_run(client: Client) -> None:
         nursery.start_soon(client.work, "flows", undone)
         await fails(await client.start_workflow(undone), "forced retry")
         nursery.cancel_scope.cancel()
+
+
+async def make_suspicion(client: Client) -> None:
+    """Format 16: let a worker with `overlap` fall silent, and report that another has ended."""
+    job = await client.submit("overlapping", "render")
+    for member in ("silent", "ended", "idle"):
+        await client.request("group.join", ["job.overlapping", member, 3_600_000])
+    await client.request("job.worker_ended", ["overlapping", "ended"])
+    await client.request("job.heartbeat", ["overlapping", "silent", {"render": True}])
+    await client.request("group.fetch", ["job.overlapping", "silent", 1, 10_000, 0])
+    while not (await client.request("job.show", ["overlapping", job.id]))["losses"]:  # noqa: ASYNC110
+        await trio.sleep(0.1)
 
 
 async def make_requests(client: Client) -> None:

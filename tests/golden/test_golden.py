@@ -51,7 +51,7 @@ CLUSTER_IDS = {
     "format-13": "cd7e801615c8104e76a1c218221392ef",
     "format-14": "ccfb34f638d8ceda573b90f93fa018e6",
     "format-15": "9ba39ae852cca329abd173e0813d777f",
-    "format-16": "1c931943a94f226db3913bd44cbd4dfb",
+    "format-16": "e382e89c834aec44b3db5d6a2a7927f7",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -132,9 +132,14 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
 
 
 def check_hazard_and_conflict_queue(machine: Machine) -> None:
-    """Format 15 has a hazard of a queue, and a job that has lost on a key that it writes."""
+    """Format 15 has a hazard of a queue, and a job that has lost on a key that it writes.
+
+    Format 16 adds a job that was taken from a silent worker.
+    """
     assert machine.connection.execute("SELECT subject FROM hazards").get == "queue:mail"
     assert machine.connection.execute("SELECT count(*) FROM conflict_queues").get == 1
+    if machine.entry_version >= 16:
+        assert machine.connection.execute("SELECT member FROM job_suspicions").get == "silent"
 
 
 def check_chain_and_older_job(machine: Machine, events: list[Event]) -> None:

@@ -103,6 +103,8 @@ TABLES = (
     "job_turns",
     "job_backoffs",
     "job_workers",
+    "job_overlaps",
+    "job_suspicions",
     "job_definitions",
     "job_backfills",
     "job_schedules",

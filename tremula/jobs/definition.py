@@ -40,6 +40,7 @@ class Policy(NamedTuple):
     defaults: str = "{}"  # JSON, so that a policy can be hashed; see `encode_defaults`
     schedules: str = NO_SCHEDULES  # JSON too; see `encode_schedules`
     former_address: tuple[str, str] | None = None  # the queue and the name in `renamed_from`
+    overlap: bool = False  # a job may run again without waiting for a silent worker's lease
 
 
 @dataclass(frozen=True)
@@ -106,6 +107,7 @@ class JobDefinition:
     retry_on: tuple[type[BaseException], ...] | None  # None means all
     schedule: Schedules | None = None
     former_address: tuple[str, str] | None = None  # see `Policy`
+    overlap: bool = False  # likewise
     overridden: str | None = None  # the decorator's `defaults`, after `using`
 
     @property
@@ -159,6 +161,7 @@ class JobDefinition:
             defaults=self._defaults,
             schedules=schedules,
             former_address=self.former_address,
+            overlap=self.overlap,
         )
 
     def _payload_of(self, schedule: Schedule) -> object:

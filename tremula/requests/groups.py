@@ -299,8 +299,10 @@ def group_fetch(
     wait_ms: Count | None = None,
     tells_lease: bool | None = None,
     packed: bool | None = None,
+    tells_unreadable: bool | None = None,
 ) -> t.Lease:
-    """Lease events of a competing group, waiting up to `wait_ms` if there are none."""
+    """Lease events of a competing group, waiting up to `wait_ms` if there are none. If events come
+    when the connection has been silent for 2 s, the result is empty: fetch again."""
 
 
 @Request(

@@ -214,6 +214,20 @@ def hooks_attach(
     only reconnects, and replaces no policy. With `resumption`, it continues earlier sessions."""
 
 
+@Request(
+    "hook.worker_ended",
+    MUTATION,
+    "hooks.replicated.worker_identities:end_worker",
+    "",
+    BOUNDED,
+    since=16,
+    is_urgent=True,
+)
+def hook_worker_ended(secret: bytes) -> bool:
+    """End the sessions that the caller's principal has attached with this secret, because their
+    code has certainly ended. Return whether there were any."""
+
+
 @Request("hooks.report", ONE_WAY, "cluster.features.handlers.workers:report", "")
 def hooks_report(request_id: Count, messages: list[Any]) -> None:
     """Send the outcomes and heartbeats of a `hooks.attach` stream."""

@@ -101,6 +101,51 @@ def job_define(
 
 
 @Request(
+    "job.heartbeat",
+    MUTATION,
+    "pubsub.jobs.lost_workers:heartbeat",
+    "jobs.work queue",
+    BOUNDED,
+    since=16,
+    is_urgent=True,
+)
+def job_heartbeat(
+    queue: str, member: str, functions: dict[str, bool] | None = None
+) -> list[tuple[int, int]]:
+    """Show that a worker is alive. `functions` says which of its job names or patterns have
+    `overlap`, for its later fetches. Those jobs go to other workers 1.5 s after its last heartbeat
+    or fetch. Return the id and the token of each job that it has lost in that way."""
+
+
+@Request(
+    "job.suspect",
+    INTERNAL,
+    "pubsub.jobs.lost_workers:suspect",
+    "",
+    BOUNDED,
+    since=16,
+    wakes_fetches=True,
+)
+def job_suspect(up_to_elapsed_ms: Count) -> int:
+    """Release the jobs with `overlap` of a silent worker, and return their number."""
+
+
+@Request(
+    "job.worker_ended",
+    MUTATION,
+    "pubsub.jobs.lost_workers:end_worker",
+    "jobs.work queue",
+    BOUNDED,
+    since=16,
+    wakes_fetches=True,
+    is_urgent=True,
+)
+def job_worker_ended(queue: str, member: str) -> bool:
+    """Remove a worker whose code has certainly ended, and return whether the queue had it. Its jobs
+    count a loss. Those with the default backoff are ready at once."""
+
+
+@Request(
     "job.schedule_problems",
     READ,
     "cluster.features.jobs.queries:schedule_problems",

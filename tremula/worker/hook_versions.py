@@ -25,6 +25,7 @@ from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
 from tremula.worker.hook_worker import HookWorker
 from tremula.worker.program import WorkerProgram
+from tremula.worker.restarts import HOOKS
 
 GRACE_S_MAX: Final = 1.0  # after a timeout, because the other hooks wait for their shared process
 
@@ -104,6 +105,8 @@ class HookVersions:
     def _start(self, worker: HookWorker) -> None:
         if not worker.is_launched:
             worker.is_launched = True
+            if worker.template.hooks and (record := worker.template.record):
+                record.add_session(HOOKS, worker.secret.hex())
             self._nursery.start_soon(self._run, worker)
 
     async def _run(self, worker: HookWorker) -> None:

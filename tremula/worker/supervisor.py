@@ -33,6 +33,7 @@ from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.decisions import preloading
 from tremula.runtime.loading.plans import describe_plans
 from tremula.runtime.loading.program import WorkerError, check_project
+from tremula.runtime.processes.end_proof import WorkerRecord
 from tremula.runtime.processes.resources import resident_bytes
 from tremula.runtime.runner.signals import SUPERVISORS_SIGNALS
 from tremula.runtime.supervisor.pool import Pool
@@ -46,6 +47,7 @@ from tremula.worker.health import serve_health
 from tremula.worker.hook_versions import HookVersions
 from tremula.worker.log_thread import log_in_thread
 from tremula.worker.program import WorkerProgram
+from tremula.worker.restarts import JOBS, end_dead_workers, open_record
 from tremula.worker.source_watch import SourceWatch
 
 WATCH_INTERVAL_S: Final = 0.5
@@ -59,23 +61,27 @@ def supervise(
 ) -> None:
     """Work until SIGTERM or Ctrl-C, and drain. Raises WorkerError or TremulaError.
 
-    The program's command must call `take_role` before this. `environment` configures tracing.
+    The program's command must call `take_role` before this. `environment` configures tracing, and
+    the directory of the worker's record.
     """
 
     async def main() -> None:
         with trio.open_signal_receiver(*SUPERVISORS_SIGNALS) as signals:
             async with trio.open_nursery() as nursery:
-                await _Supervisor(program, settings, nursery).run(signals)
+                await _Supervisor(program, settings, nursery, record).run(signals)
                 nursery.cancel_scope.cancel()
 
     check_project()
     if settings.kill_memory and not resident_bytes(os.getpid()):
         log.error("--kill-memory has no effect: it needs /proc or ps. Use --max-memory instead")
+    record = open_record(program, environment)
     try:
         with log_in_thread(), _exporting_spans(environment):
             trio.run(main)
     except ExceptionGroup as group:  # several queues may fail for one reason
         raise next(errors_in(group)) from None
+    if record is not None:
+        record.delete()
 
 
 def _exporting_spans(environment: Mapping[str, str]) -> AbstractContextManager[object]:
@@ -92,9 +98,14 @@ async def _warn_of_slow_load(scope: trio.CancelScope) -> None:
 
 class _Supervisor:
     def __init__(
-        self, program: WorkerProgram, settings: WorkerSettings, nursery: trio.Nursery
+        self,
+        program: WorkerProgram,
+        settings: WorkerSettings,
+        nursery: trio.Nursery,
+        record: WorkerRecord | None,
     ) -> None:
         self._program = program
+        self._record = record
         self._folder = linked_working_directory()
         self._files = preloading().share_files()  # Django has imported some of the code here too
         self._temporary_folders: list[bytes] = []
@@ -113,6 +124,8 @@ class _Supervisor:
 
     async def run(self, signals: AsyncIterator[int]) -> None:
         self._nursery.start_soon(self._obey, signals)
+        if self._record is not None:
+            self._nursery.start_soon(end_dead_workers, self._record, self._program)
         if self._settings.health is not None:
             await self._nursery.start(serve_health, self._settings.health, self._problem)
         try:
@@ -205,6 +218,7 @@ class _Supervisor:
 
     async def _load(self, working: trio.Nursery) -> None:
         template = await start_template(self._program.command, self._folder, self._files)
+        template.record = self._record
         warning = trio.CancelScope()
         self._nursery.start_soon(_warn_of_slow_load, warning)
         try:
@@ -243,6 +257,8 @@ class _Supervisor:
         endpoints, tls, options = self._program.connection_of(queue)
         async with open_trio_client(endpoints, tls=tls, options=options) as client:
             jobs = Jobs(client, queue, concurrency=settings.concurrency)
+            if self._record is not None:
+                self._record.add_session(JOBS, queue, jobs.worker)
             executor = ProcessExecutor(self._pool, settings)
             worker = Work(jobs, executor, grace_s=settings.grace_s, drain_s=settings.drain_s)
             self._define(worker, queue, template)

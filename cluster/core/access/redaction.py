@@ -29,17 +29,23 @@ from cluster.core.access.event_permissions import (
     needs_for_topic,
 )
 from cluster.core.access.permissions import needs_as_owner, needs_of
-from cluster.core.access.rules import Grants, Needs, Redacting, feature_rules, may_read_origin
+from cluster.core.access.rules import (
+    Grants,
+    Needs,
+    Redacting,
+    feature_rules,
+    may_read_origin,
+    needs_for_origin,
+)
 from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.system.findings import QuotingDetail
-from hooks.attempts.job_submission import EVENT_TYPE
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.replicated import registrations
 from pubsub import log
 from pubsub.consumer_groups import dead_letters
 from pubsub.group_state import job_tables as tables
 from tremula.errors import Rejected, TremulaError
-from tremula.events.event import Event, PublishedData
+from tremula.events.event import Event
 from tremula.events.packed_events import PackedEvents
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.protocol import prefix_range
@@ -129,9 +135,11 @@ def _page(page: Sequence[Any], request: Redacting) -> Any:
 def _fetched(result: list[Any], request: Redacting) -> Any:
     """Omit leased events that the caller may not read. Hot path.
 
-    They are redelivered when the lease expires, and become dead letters if no member may read them.
+    Unless the member asks for them and gives them back, they are redelivered when the lease
+    expires, and become dead letters if no member may read them.
     """
     has_jobs = tables.is_queue(request.connection, request.args.group)
+    unreadable: list[tuple[int, str]] = []
     topics: dict[str, bool] = {}  # whether all events of the topic are readable
 
     def may_read(topic: str) -> bool:
@@ -143,10 +151,12 @@ def _fetched(result: list[Any], request: Redacting) -> Any:
         if isinstance(event, int):  # retention removed it
             return True
         if has_jobs:
-            if event.causation_id is not None and not _may_read_origin(event.revision, request):
-                return False
-            content_type = event.data[PublishedData.CONTENT_TYPE]
-            return content_type != EVENT_TYPE or request.allows(needs_for_job(event))
+            missing = first_missing(
+                request.grants, _needs_for_leased_job(request.connection, event)
+            )
+            if missing is not None:
+                unreadable.append((event.revision, missing.action))
+            return missing is None
         return may_read(event.topic)
 
     token, deadline_ms, items, *rest = result
@@ -156,7 +166,16 @@ def _fetched(result: list[Any], request: Redacting) -> Any:
         items = [[each.attempt, event] for each in items for event in each.decode(Event)]
     # An item is `[attempt, event]`. A redelivery has the original event as its third item.
     leased = [item for item in items if is_readable(item[2] if len(item) > 2 else item[1])]
+    if unreadable and request.args.tells_lease and request.args.tells_unreadable:
+        rest.append(unreadable)
     return [token, deadline_ms, leased, *rest]
+
+
+def _needs_for_leased_job(connection: apsw.Connection, job: Event) -> Needs:
+    """Yield the needs of a worker for reading a job of its queue. Hot path."""
+    if job.causation_id is not None:
+        yield from needs_for_origin(connection, job.revision, is_worker=True)
+    yield from needs_for_job(job)
 
 
 def _dead_letter(letter: Row, request: Redacting) -> Row:

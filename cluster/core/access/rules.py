@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import apsw
 
 from cluster.core.access.arguments import Args
+from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.grants import Grant, Need, first_missing
 from cluster.core.machine.access.preconditions import Target
 from tremula.events.event import Event
@@ -101,6 +102,20 @@ def may_read_origin(connection: apsw.Connection, grants: Grants, queue: str, job
     """Check whether these grants cover the origin of a job of this queue."""
     is_worker = first_missing(grants, [Need("jobs.work", queue)]) is None
     return first_missing(grants, needs_for_origin(connection, job_id, is_worker=is_worker)) is None
+
+
+def stored_grants(connection: apsw.Connection, principal: str) -> Grants | None:
+    """Return a principal's grants, or None for a JWT: only its connections know its roles."""
+    if principal.startswith("jwt:"):
+        return None
+    snapshot = access_state.load_snapshot(connection)
+    if principal.startswith("token:"):
+        row = access_state.find(connection, principal.removeprefix("token:"))
+        return () if row is None else access_state.TokenView(row, snapshot.roles).grants
+    holder = snapshot.certificates.get(principal.removeprefix("certificate:"))
+    if holder is not None:
+        return holder.grants
+    return snapshot.roles.get(snapshot.certificate_role, ())
 
 
 def is_limited_to_own(grants: Grants | None) -> bool:

@@ -17,8 +17,7 @@ import apsw
 
 from cluster.core.access.event_permissions import all_quotes, needs_for_pattern, needs_for_topic
 from cluster.core.access.redaction import redact_events
-from cluster.core.access.rules import Grants
-from cluster.core.machine.access import state as access_state
+from cluster.core.access.rules import Grants, stored_grants
 from cluster.core.machine.access.grants import first_missing
 from hooks.replicated import worker_hooks
 from tremula.runtime.api.delivery import Delivery
@@ -56,15 +55,4 @@ class FilterView:
         """Return the grants of the handler's owner, or None if it is unrestricted."""
         connection = self._connection
         owner = worker_hooks.owner_of(connection, self._handler)
-        if owner is None:
-            return None
-        if owner.startswith("jwt:"):  # only its connections know its roles
-            return ()
-        snapshot = access_state.load_snapshot(connection)
-        if owner.startswith("token:"):
-            row = access_state.find(connection, owner.removeprefix("token:"))
-            return () if row is None else access_state.TokenView(row, snapshot.roles).grants
-        holder = snapshot.certificates.get(owner.removeprefix("certificate:"))
-        if holder is not None:
-            return holder.grants
-        return snapshot.roles.get(snapshot.certificate_role, ())
+        return None if owner is None else stored_grants(connection, owner) or ()

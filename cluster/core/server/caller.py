@@ -63,6 +63,7 @@ class Caller:
         "authorizer",
         "credentials",
         "draining",
+        "heard_at",
         "is_leaving",
         "is_older_submitter",
         "pending",
@@ -89,6 +90,7 @@ class Caller:
         self.reads_traceparents = True  # false for a Python client before release 0.7
         self.reads_leases = False  # its greeting says that it accepts key rows with a lease
         self.slow_notice_at = inf  # when it may next be told that this node is slow
+        self.heard_at = -inf  # when its last request or ping arrived
         self.is_leaving = False  # no new requests are started
         self.streams: dict[int, OpenStream] = {}
         self.draining = False  # a task waits for the session to send its buffer

@@ -150,7 +150,7 @@ class Connection:
             requests = self._left or reader.take(capacity)
             if not requests:
                 return True
-            callers.active[caller] = now
+            callers.active[caller] = caller.heard_at = now
             node.begin_requests()
             try:
                 self._left = self._start(requests, now)

@@ -124,7 +124,7 @@ class RequestDispatcher:
 
     def _start_fetch(self, call: _DispatchedRequest) -> None:
         client_id, seq, _, trace = call.meta
-        *args, wait_ms, reports_lease, packed = call.checked()
+        *args, wait_ms, reports_lease, packed, _ = call.checked()
         _, timeout_ms = call.caller.pending[call.id]
         # The empty response must arrive before the timeout.
         wait_ms = max(0, min(wait_ms or 0, timeout_ms * 9 // 10, timeout_ms - RESPONSE_MARGIN_MS))

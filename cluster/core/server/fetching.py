@@ -40,7 +40,7 @@ from pubsub.group_state.job_tables import event_of, is_queue
 from pubsub.group_state.worker_limits import WorkerLimits, held_functions
 from pubsub.jobs.one_attempt import has_one_attempt, with_one_attempt
 from pubsub.jobs.revived import mark_revived, revived_versions
-from pubsub.jobs.suspects import mark_suspect
+from pubsub.jobs.suspects import mark_suspect, with_losses
 from pubsub.log import read_one
 from tremula.errors import NoLeader, Stopping, TremulaError
 from tremula.events.addressing import ADDRESSED, is_for_group, resolve
@@ -64,6 +64,8 @@ LEADERLESS_S: Final = 2.0
 """How long a node without a leader keeps a fetch that another node could serve."""
 IDLE_POLL_S: Final = 1.0
 """How often an idle group is checked for fetches of closed connections."""
+SILENT_S: Final = 2.0
+"""A caller that sends nothing for this long may be frozen. A waiting client pings each second."""
 SAMPLE_EVENTS_MAX: Final = 64
 SAMPLES_MAX: Final = 8  # in one estimate, while none of them matches
 JOB_SUBMITTED: Final = SYSTEM_TOPICS[_JOB_SUBMITTED]
@@ -79,6 +81,10 @@ class FetchCaller(Protocol):
 
     @property
     def principal(self) -> str: ...
+
+    @property
+    def heard_at(self) -> float:
+        """When it last sent anything."""
 
     def respond(self, request_id: int, result: object) -> None:
         """Respond with a result, a Rejection or a TremulaError."""
@@ -101,6 +107,9 @@ class _Fetch:
     packed: bool | None  # the member accepts events in their stored form
     parked_at: float = field(default_factory=trio.current_time)
     is_early: bool = False  # proposed before its job, which may turn out to be a duplicate
+
+    def respond_empty(self) -> None:
+        self.caller.respond(self.request_id, [0, 0, [], 0])  # token, deadline, events, waited_ms
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -153,7 +162,7 @@ class Fetches:
         meta: list[Any] | int | None,
     ) -> None:
         """Propose a fetch now if an event may be available, or else park it."""
-        name, member, events_max, bytes_max, wait_ms, reports_lease, packed = args
+        name, member, events_max, bytes_max, wait_ms, reports_lease, packed, *_ = args
         arguments = [name, member, events_max, bytes_max]
         operation = pack_operation(*identity, FETCH, arguments, caller.principal, meta)
         until = trio.current_time() + wait_ms * 0.001
@@ -297,8 +306,7 @@ class Fetches:
                 del group.parked[fetch]
             elif now >= fetch.deadline:
                 del group.parked[fetch]
-                # [token, deadline_ms, events, waited_ms]
-                fetch.caller.respond(fetch.request_id, [0, 0, [], 0])
+                fetch.respond_empty()
 
     def _propose_parked(self, group: _Group, *, expects_job: bool = False) -> None:
         """Propose parked fetches, oldest first, while there may be events for them."""
@@ -314,10 +322,17 @@ class Fetches:
             if trio.current_time() < group.retry_at:
                 return
             fetch = next(iter(group.parked))
-            del group.parked[fetch]
-            if fetch.caller.is_pending(fetch.request_id):
-                fetch.is_early = expects_job
-                self._propose(group, fetch)
+            fetch.is_early = expects_job
+            self._unpark(group, fetch)
+
+    def _unpark(self, group: _Group, fetch: _Fetch) -> None:
+        """Propose a parked fetch. A silent caller has to show that it is alive, with a new one."""
+        del group.parked[fetch]
+        if trio.current_time() > fetch.caller.heard_at + SILENT_S:
+            fetch.respond_empty()
+            self._flush()
+        elif fetch.caller.is_pending(fetch.request_id):
+            self._propose(group, fetch)
 
     def _propose_for_held_jobs(self, group: _Group, state: FetchState | None) -> None:
         """Propose the fetches of workers with capacity for a function whose jobs are held."""
@@ -329,9 +344,8 @@ class Fetches:
             return
         for fetch in list(group.parked):
             worker = WorkerLimits(connection, state.group_id, fetch.member)
-            if fetch.caller.is_pending(fetch.request_id) and worker.can_run_any(functions):
-                del group.parked[fetch]
-                self._propose(group, fetch)
+            if worker.can_run_any(functions):
+                self._unpark(group, fetch)
 
     def _estimate_available(self, group: _Group, group_state: FetchState | None) -> int:
         """Estimate how many events the group could deliver now."""
@@ -425,12 +439,15 @@ class Fetches:
         exists."""
         machine = self._node.machine
         found: list[list[object]] = []
-        revived = revived_versions(machine.connection, [each[0] for each in leased])
+        job_ids = [each[0] for each in leased]
+        revived = revived_versions(machine.connection, job_ids)
+        lost = with_losses(machine.connection, job_ids)
         is_single = has_one_attempt(machine.connection, group.name)
         for job_id, attempt, *begun in leased:
             job = event_of(machine.connection, group.name, job_id, *begun)
             if job is not None:
-                job = mark_suspect(machine.connection, machine.jobs.for_worker(job), attempt)
+                job = machine.jobs.for_worker(job)
+                job = mark_suspect(machine.connection, job, attempt, job_id in lost)
                 if job_id in revived:
                     job = mark_revived(job)
                 if is_single:

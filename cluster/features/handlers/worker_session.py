@@ -34,12 +34,15 @@ from hooks.execution.membership.session import lease_clock_ms
 from hooks.limits import OWNER_HOOKS_MAX
 from hooks.ports import Unavailable
 from hooks.replicated.holdings import failed_members
+from hooks.replicated.worker_identities import identity_of
 from hooks.routing import view_warning
 from hooks.workers.runner import WorkerRunner
 from hooks.workers.service import WorkerService
-from hooks.workers.survivors import identity_of, sort_survivors
+from hooks.workers.survivors import sort_survivors
 from pubsub import groups
-from pubsub.group_state import worker_losses
+from pubsub.consumer_groups.membership import members_of
+from pubsub.group_state import handovers, worker_losses
+from pubsub.group_state.group_tables import load_group
 from tremula.errors import Malformed, NoLeader, Stopping, Timeout, TremulaError
 from tremula.groups import worker_session as messages
 from tremula.protocol import ERROR, EVENTS, OK
@@ -317,13 +320,19 @@ class WorkerSession:
         """Blame the running events, unless the worker has come back and replaced its member."""
         if self._lost.keys().isdisjoint(names) or self.port.entry_version < worker_losses.SINCE:
             return
-        joined = groups.memberships(self.port.connection, service.member)
         was_alone = self._runner.is_isolating
         with suppress(Unavailable):  # then this node may be the cause
             for name in names:
                 revisions = self._lost.pop(name, [])[: worker_losses.REPORTED_MAX]
-                if revisions and (group := group_name(name)) in joined:
+                if revisions and self._is_lost_in(group := group_name(name), service.member):
                     await self.port.submit(worker_losses.OPERATION, [group, revisions, was_alone])
+
+    def _is_lost_in(self, group: str, member: str) -> bool:
+        """Return whether the member is still there, or `hook.worker_ended` has removed it early."""
+        row = load_group(self.port.connection, group)
+        members = members_of(self.port.connection, row.id) if row else []
+        is_replaced = any(handovers.replaces(each, member) for each in members)
+        return member in members or (lease_clock_ms() < self._granted_ms and not is_replaced)
 
     async def _fence(self, service: WorkerService) -> None:
         """Give up the attempts of a worker that is gone, once it must have stopped them."""

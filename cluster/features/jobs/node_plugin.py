@@ -24,7 +24,7 @@ from cluster.features.jobs.node_worker import LocalRequests
 from cluster.features.jobs.permissions import RULES
 from pubsub.group_state import job_tables as tables
 from pubsub.job_statistics import BOUNDS_MS, AttemptStatistics, Durations
-from pubsub.jobs import changes, queues
+from pubsub.jobs import changes, lost_workers, queues
 from tremula.client.api.jobs.consumer import Jobs
 
 _METRICS: Final = {
@@ -108,7 +108,10 @@ def _install(node: Node) -> None:
 
 PLUGIN: Final = NodePlugin(
     access=RULES,
-    timers=[LeaderTimer("job.due", changes.next_due, True)],
+    timers=[
+        LeaderTimer("job.due", changes.next_due, True),
+        LeaderTimer("job.suspect", lost_workers.next_due, False),
+    ],
     metrics=_METRICS,
     collect=_collect,
     install=_install,

@@ -11,6 +11,7 @@ responds to reads directly, queues a fetch, and proposes everything else to the 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 from random import Random
 from typing import Any, Final
 
@@ -130,6 +131,8 @@ class LocalRequests(Requesting):
 
 class _LocalFetchCaller:
     """The node as the sender of a fetch. Implements `FetchCaller`."""
+
+    heard_at = inf
 
     def __init__(self, principal: str, done: Callable[[object], None]) -> None:
         self.principal = principal

@@ -11,6 +11,10 @@ from typing import Any, Final
 
 import apsw
 
+from cluster.core.access.event_permissions import needs_for_job
+from cluster.core.access.rules import Grants, needs_for_origin, stored_grants
+from cluster.core.machine.access import state as access_state
+from cluster.core.machine.access.grants import first_missing
 from cluster.features.stuck import reports
 from cluster.features.stuck.reports import Report
 from hooks.replicated import registrations
@@ -94,14 +98,30 @@ class StuckJobs:
         handler = self._node_handlers.find(name)
         if handler is not None and not handler.enabled and self._is_on_nodes:
             return reports.disabled_function(self._queue, name, self._count(name), handler.name)
-        if job_renames.owner_of(self._connection, Address(self._queue, name)):  # the usual case
-            return None
-        if self._functions.find(name) or self._is_being_renamed(name):
-            return None
+        is_registered = job_renames.owner_of(self._connection, Address(self._queue, name))
+        if is_registered or self._functions.find(name) or self._is_being_renamed(name):
+            return self._of_grants(name)
         if not (self._is_on_nodes or self._is_unwanted(name)):
             return None
         jobs = self._count(name)
         return reports.no_function(self._queue, name, jobs, is_on_nodes=self._is_on_nodes)
+
+    def _of_grants(self, name: str) -> Report | None:
+        """Check the next jobs of a name. Workers postpone those whose event they may not read."""
+        if not self._worker_grants:
+            return None
+        query = (
+            f"SELECT id FROM {_SCHEDULED} AND name = ?2 AND due_ms NOT NULL ORDER BY due_ms LIMIT 1"
+        )
+        next_due = self._connection.execute(query, (self._group_id, name)).get
+        for job_id in filter(None, [next_due, *self._sample.get(name, ())[:1]]):
+            job = job_tables.event_of(self._connection, QUEUE_PREFIX + self._queue, job_id)
+            needs = [*needs_for_origin(self._connection, job_id, is_worker=True)]
+            needs += needs_for_job(job) if job else ()
+            missing = [first_missing(grants, needs) for grants in self._worker_grants]
+            if missing[0] is not None and None not in missing:
+                return reports.no_grant(self._queue, name, job_id, missing[0].action)
+        return None
 
     def _count(self, name: str) -> int:
         scheduled = f"SELECT 1 FROM {_SCHEDULED} AND name = ?2 LIMIT {COUNTED_MAX}"
@@ -165,6 +185,20 @@ class StuckJobs:
             self._connection, QUEUE_PREFIX + self._queue
         )
         return {name for names in by_worker.values() for name in names}
+
+    @cached_property
+    def _worker_grants(self) -> list[Grants]:
+        """Those of each worker's owner, or nothing unless all are known and may be limited."""
+        rows: list[Any] = self._connection.execute(
+            "SELECT member, owner FROM group_members LEFT JOIN job_workers USING(group_id, member)"
+            " WHERE group_id = ?",
+            (self._group_id,),
+        ).fetchall()
+        owners = {None if name.partition("/")[0] in self._nodes else owner for name, owner in rows}
+        if not access_state.is_on(self._connection) or None in owners:
+            return []
+        found = [stored_grants(self._connection, str(owner)) for owner in sorted(owners, key=str)]
+        return [] if None in found else [each or () for each in found]
 
     @cached_property
     def _handlers(self) -> list[Registration]:

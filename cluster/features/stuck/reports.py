@@ -76,6 +76,15 @@ def no_function(queue: str, name: str, jobs: int, *, is_on_nodes: bool) -> Repor
     return Report("queue", queue, "no_function", jobs, f"{lack} for jobs called {name}", remedy)
 
 
+def no_grant(queue: str, name: str, job_id: int, action: str) -> Report:
+    detail = f"no worker may read the event behind jobs called {name}, such as job {job_id}"
+    remedy = (
+        f"Give a worker the grant {action} for that event, or cancel the job:"
+        f" cluster job cancel {quote(queue)} {job_id} --grace 0s"
+    )
+    return Report("queue", queue, "no_grant", 1, detail, remedy)
+
+
 def dead_jobs(queue: str, jobs: int) -> Report:
     detail = count_of(jobs, "dead letter")
     return Report("queue", queue, "dead", jobs, detail, f"cluster dlq list {quote(queue)}")

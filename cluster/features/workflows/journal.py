@@ -27,7 +27,7 @@ from cluster.features.workflows import details, table
 from cluster.features.workflows.details import CallDetails
 from cluster.features.workflows.table import EntryRow, RunRow, Task
 from cluster.features.workflows.wait_index import WaitIndex
-from pubsub.group_state import call_table
+from pubsub.group_state import call_table, job_overlaps
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.group_state.job_tables import IS_ERASED, IS_SUSPENDED
 from pubsub.jobs.changes import load_job
@@ -43,7 +43,7 @@ from tremula.values.rejection import Rejection
 from tremula.workflows.entries import CANCELLED, FAILED, READY, TIMER_PREFIX, WAITING, WITHDRAWN
 
 _LEASES: Final = (
-    f"SELECT events, ({IS_ERASED} AND id = j.id), j.attempt,"
+    f"SELECT events, ({IS_ERASED} AND id = j.id), j.attempt, j.losses,"
     " g.id || ' ' || j.name || ' ' || member, r.*"
     " FROM jobs AS j CROSS JOIN consumer_groups AS g ON g.id = j.group_id"
     " CROSS JOIN competing_leases AS l ON l.group_id = g.id AND l.token = ?"
@@ -69,13 +69,14 @@ def under_lease(operation: Callable[..., Any]) -> Callable[..., Any]:
 def leased_run(apply: ApplyContext, group: str, run_id: int, token: int) -> RunRow | None:
     """Return a job's run, which may be new, or None if this lease does not hold it. Hot path."""
     leases = apply.execute(_LEASES, (token, run_id, group, apply.elapsed_ms)).fetchall()
-    for jobs, is_erased, attempt, handler, *row in leases:
+    for jobs, is_erased, attempt, losses, handler, *row in leases:
         if is_erased and apply.version >= details.SINCE:
             break  # its attempt may still have the erased data, and must not store it again
         if run_id in _job_ids(jobs):
             run = RunRow(run_id) if row[0] is None else RunRow(*row)
             run.handler = handler
-            run.job_attempt = attempt
+            # A suspicion is a loss that uses no attempt.
+            run.has_failed = attempt > 1 or (losses > 0 and apply.version >= job_overlaps.SINCE)
             run.is_new = row[0] is None
             return run
     return None
@@ -164,7 +165,7 @@ def save(
         (entry.run, entry.number + 1, len(entry.name) + size_bytes),
     )
     # Progress restores the job's attempts, or a long run would die of unrelated crashes.
-    if run.job_attempt > 1:
+    if run.has_failed:
         apply.execute("UPDATE jobs SET attempt = 1, losses = 0 WHERE id = ?", (entry.run,))
     if state == CANCELLED and run.cancellation == table.REQUESTED:
         mark_cancellation_delivered(apply, entry.run)

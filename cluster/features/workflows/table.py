@@ -198,7 +198,7 @@ class RunRow:
     is_woken: bool = False
     has_died: bool = False
     handler: str | None = None
-    job_attempt: int = field(default=0, init=False)  # not a column; `leased_run` sets it
+    has_failed: bool = field(default=False, init=False)  # not a column; `leased_run` sets it
     is_new: bool = field(default=False, init=False)  # likewise: it has no row yet
 
 

@@ -14,7 +14,6 @@ from hooks.execution.events.survivors import Survivor, Survivors
 from hooks.execution.work.handler_work import HandlerWork
 from pubsub.group_state.handovers import checksum_of
 
-IDENTITY_BYTES: Final = 10  # as `handovers.replaces` expects
 SESSIONS_MAX: Final = 2**32
 
 

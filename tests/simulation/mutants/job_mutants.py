@@ -137,7 +137,7 @@ JOB_MUTANTS = [
     ),
     Mutant(
         edit("a_paused_queue_delivers", competing.fetch,
-             "if row.paused:", "if False:"),
+             "if row.paused or", "if"),
         "beyond its pause", pinned=QUEUES,
     ),
     Mutant(

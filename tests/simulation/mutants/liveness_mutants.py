@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from cluster.core.server.fetching import Fetches
 from cluster.features.handlers.suspicions import SilentNodes
 from hooks.execution.membership.session import MemberSession
+from pubsub.consumer_groups.membership import expire_now
 from pubsub.group_state import handovers
+from pubsub.jobs import lost_workers
 from simulation.node.workloads.liveness.workload import RARER_POLLS
 from tests.simulation.mutants.mutant import Mutant, edit
 from tremula.client.connection.dispatcher import Dispatcher
@@ -22,7 +25,13 @@ def lasting(kind: str) -> dict[str, Any]:
     }  # fmt: skip
 
 
+def losing(fault: str, function: str) -> dict[str, Any]:
+    """Return the options of a run in which only this happens to a job's worker."""
+    return lasting("") | {"lasting_faults": (), "lost_worker": (fault, function)}
+
+
 STALLS = r"a healthy \w+ stalls"
+JOB_STALLS = "the job of a lost worker stalls"
 LIVENESS_MUTANTS = [
     Mutant(
         edit(
@@ -52,5 +61,33 @@ LIVENESS_MUTANTS = [
     Mutant(
         edit("a_worker_waits_for_its_own_lease", handovers.replaces, "own and", "False and"),
         STALLS, pinned=lasting("paused_node"),
+    ),
+    Mutant(
+        edit("a_frozen_worker_gets_a_job", Fetches._unpark, "+ SILENT_S", "+ inf"),
+        JOB_STALLS, pinned=losing("frozen", "plain"),
+    ),
+    Mutant(
+        edit("a_restart_waits_for_the_lease", expire_now, "[row]", "[]"),
+        JOB_STALLS, pinned=losing("restart", "plain"),
+    ),
+    Mutant(
+        edit("a_silent_worker_keeps_its_jobs", lost_workers._may_repeat, "> 1", "> 100"),
+        JOB_STALLS, pinned=losing("kill", "overlap"),
+    ),
+    Mutant(
+        edit("every_job_overlaps", lost_workers.suspect, "has_overlap.find(job.name)", "True"),
+        "attempts without overlap", pinned=losing("unplug", "plain"),
+    ),
+    Mutant(
+        edit("a_pause_repeats_a_job", lost_workers.suspect, "has_overlap.find(job.name)", "True"),
+        "attempts without overlap", pinned=losing("pause", "plain"),
+    ),
+    Mutant(
+        edit("a_wrong_suspicion_is_a_loss", lost_workers.heartbeat, "losses - 1", "losses"),
+        "counts 1 losses", pinned=losing("pause", "overlap"),
+    ),
+    Mutant(
+        edit("a_suspected_death_is_no_loss", lost_workers._release, "losses + 1", "losses"),
+        "counts 0 losses", pinned=losing("kill", "overlap"),
     ),
 ]  # fmt: skip

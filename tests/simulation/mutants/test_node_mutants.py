@@ -144,7 +144,7 @@ def violation_for(mutant: Mutant, run: Run) -> str:
     """Return a run's failure message. Raise if the planted bug itself is broken."""
     drawn = replace(World(run.seed, mutant.nodes).options, nodes=run.nodes, workloads=())
     # Unless a bug needs these, a new limit must not invalidate its recorded run.
-    drawn = replace(drawn, limits={}, burst_s=0.0, interference=())
+    drawn = replace(drawn, limits={}, burst_s=0.0, interference=(), lost_worker=())
     options = replace(drawn, **mutant.pinned)
     if run.is_short:
         options = replace(options, safety_s=SHORT_S)

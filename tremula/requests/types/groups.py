@@ -209,6 +209,13 @@ class Lease(NamedTuple):
     events: list[LeasedEvent | PackedEvents]
     waited_ms: int
     remaining_ms: Annotated[int | None, Doc("The rest of the lease, with `tells_lease`.")] = None
+    unreadable: Annotated[
+        list[tuple[int, str]] | None,
+        Doc(
+            "With `tells_lease` and `tells_unreadable`: the leased jobs that the caller may not"
+            " read, if there are any, each with the action of the missing grant."
+        ),
+    ] = None
 
 
 class FailedAttempt(TypedDict):

@@ -115,6 +115,7 @@ class JobSettings(JobOptions, total=False):
     name: str | None  # the job's name, by default the function's
     renamed_from: str | None  # "NAME" or "QUEUE/NAME": it takes over those jobs
     schedule: Schedules | None  # a cron expression, an interval, a `Schedule` or a list of those
+    overlap: bool | None  # run its jobs again without waiting for the lease of a silent worker
     loop: Loop | None  # "asyncio" or "trio", for an async function
     isolation: Isolation | None  # "process", "shared" or "none": whose globals it shares
     injected: Sequence[str] | None  # the parameters that other decorators supply
@@ -191,6 +192,7 @@ def job(
     isolation = options.pop("isolation", None)
     injected = options.pop("injected", None)
     defaults, for_handler = _split_options(options)
+    overlap = _parse_overlap(options)
     # With a pattern it is a handler of events, whose position the option keeps.
     renamed_from = None if "pattern" in options else for_handler.pop("renamed_from", None)
     mark = hook(queue=queue, job=names, **for_handler)
@@ -214,6 +216,7 @@ def job(
             retry_on=retried,
             schedule=options.get("schedule"),
             former_address=parse_former_address(renamed_from, queue, str(names or own_name)),
+            overlap=overlap,
         )
         setattr(function, DEFINITION, definition)
         if not hasattr(type(function), "using"):
@@ -221,6 +224,15 @@ def job(
         return function
 
     return cast(JobDecorator, define)
+
+
+def _parse_overlap(options: Mapping[str, Any]) -> bool:
+    overlap = options.get("overlap")
+    if not isinstance(overlap, bool | None):
+        raise TypeError(f"overlap: expected True or False, got {overlap!r}")
+    if overlap and options.get("max_attempts") == 1:
+        raise TypeError("overlap=True may start a job twice, and max_attempts=1 forbids that")
+    return bool(overlap)
 
 
 def _report_invalid_options(name: str, defaults: Mapping[str, Any]) -> None:

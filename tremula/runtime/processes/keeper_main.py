@@ -99,7 +99,8 @@ class Keeper:
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         for number in CAUGHT:
             signal.signal(number, lambda *_: None)  # `_receive` reads the number from `_signals`
-        process_tree.prctl(process_tree.SET_CHILD_SUBREAPER, adopts_orphans)
+        is_set = process_tree.prctl(process_tree.SET_CHILD_SUBREAPER, adopts_orphans)
+        self.has_adopted = is_set and adopts_orphans  # so no descendant is overlooked
         if self._group != NEW_SESSION:
             os.setpgid(0, self._group)
         # The child waits for a byte on this pipe before it becomes the command.
@@ -128,8 +129,8 @@ class Keeper:
             os.write(opener, b".")
         os.close(opener)
 
-    def run(self) -> None:
-        """Return when the command and all of its descendants have exited."""
+    def run(self) -> bool:
+        """Wait until the command and its descendants have exited. Return False if some survive."""
         while True:
             has_children = self._reap()
             now = time.monotonic()
@@ -147,11 +148,13 @@ class Keeper:
                 has_members = self._is_running or any(self._tree.members())
             if not (self._is_running or has_members):
                 if not has_children:  # unlike a scan, this cannot miss a process that forks
-                    return self._report("ended", 0)
+                    self._report("ended", 0)
+                    return True
                 if self._witness and self._witness.pid:
                     send_signal(self._witness.pid, signal.SIGKILL)
             if not self._is_running and now >= kill_at + process_tree.KILL_WAIT_S:
-                return self._report("ended", 1)
+                self._report("ended", 1)
+                return False
             due = min(self._term_at, self._lease_term_at, self._forward_at, kill_at)
             is_ending = due <= now or not self._is_running
             self._receive(process_tree.POLL_S if is_ending else min(due - now, _SLEEP_S_MAX))

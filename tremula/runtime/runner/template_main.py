@@ -3,7 +3,8 @@
 The supervisor (a worker or a node) starts one template for each version of the user's code. A
 *runner* executes that code. Its parent, the *keeper*, ends it and its descendants, even if the
 supervisor has died. A request brings three descriptors: the keeper's socket, the runner's socket,
-and the runner's shared memory (its board). The template confirms them with a line on the first.
+and the runner's shared memory (its board). The template confirms them with a line on the first. A
+worker adds a fourth, for the keeper's line in its record (`end_proof`).
 
 If the import cannot be shared by forks, the template reports the functions that it has found, and
 then executes this module as a script, without the user's code. Each runner then executes the
@@ -32,6 +33,7 @@ from tremula.runtime.loading.decisions import preloading
 from tremula.runtime.loading.plans import FunctionPlan, make_plans
 from tremula.runtime.loading.program import Handler, WorkerError, check_project
 from tremula.runtime.loading.saved_code import discard_saved_code, save_code, use_saved_code
+from tremula.runtime.processes.end_proof import ENDED
 from tremula.runtime.processes.frames import pack
 from tremula.runtime.processes.keeper_main import CAUGHT, NEW_SESSION, Keeper
 from tremula.runtime.runner import protocol
@@ -145,7 +147,7 @@ def _serve(descriptor: int, run: Run, adopts_orphans: bool, *, only_once: bool =
         replace_handler(number, lambda *_: None)
     try:
         while True:
-            request, descriptors, _, _ = socket.recv_fds(supervisor, 1, 3)
+            request, descriptors, _, _ = socket.recv_fds(supervisor, 1, 4)
             if not descriptors:
                 break
             with suppress(OSError):  # the supervisor no longer wants this process
@@ -167,13 +169,22 @@ def _serve(descriptor: int, run: Run, adopts_orphans: bool, *, only_once: bool =
     os._exit(1)
 
 
-def _keep(run: Run, adopts_orphans: bool, control: int, channel: int, board: int) -> NoReturn:
+def _keep(
+    run: Run,
+    adopts_orphans: bool,
+    control: int,
+    channel: int,
+    board: int,
+    record: int | None = None,
+) -> NoReturn:
     """Become a keeper, whose child calls `run`."""
     handlers = {number: signal.getsignal(number) or signal.SIG_DFL for number in CAUGHT}
     handlers[signal.SIGCHLD] = signal.SIG_DFL
 
     def become_runner(signal_mask: set[int]) -> None:
         os.close(control)
+        if record is not None:
+            os.close(record)
         for number, handler in handlers.items():
             signal.signal(number, handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
@@ -187,7 +198,8 @@ def _keep(run: Run, adopts_orphans: bool, control: int, channel: int, board: int
         keeper = Keeper(control, group=NEW_SESSION, forwards_signals=False)
         keeper.start(become_runner, adopts_orphans=adopts_orphans)
         os.close(channel)
-        keeper.run()
+        if keeper.run() and keeper.has_adopted and record is not None:
+            os.write(record, ENDED)
     except BaseException:
         traceback.print_exc()
     os._exit(0)

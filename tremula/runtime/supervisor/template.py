@@ -24,6 +24,7 @@ from tremula.jobs.routes import Routes
 from tremula.runtime.interpreter import FILES_VARIABLE
 from tremula.runtime.loading.plans import FunctionPlan, plan_of_group, warnings_of
 from tremula.runtime.loading.program import WorkerError
+from tremula.runtime.processes.end_proof import WorkerRecord
 from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.processes.process_tree import send_signal
 from tremula.runtime.runner import protocol
@@ -109,6 +110,7 @@ class Template(trio.abc.AsyncResource):
         self.plans: list[FunctionPlan] = []
         self.plan_by_route: dict[RouteKey, FunctionPlan] = {}
         self.details: Any = None  # see `Site`
+        self.record: WorkerRecord | None = None  # of a worker, which lists its keepers there
         self.is_outdated = False  # a runner has imported other functions
         self.start_s_max = START_S_MAX  # for a runner
         self.files: Sequence[bytes] = ()  # of the user's modules
@@ -192,8 +194,12 @@ class Template(trio.abc.AsyncResource):
         """
         in_transit = ExitStack()
         descriptors = [in_transit.enter_context(end).fileno() for end in (keepers_end, runners_end)]
+        descriptors.append(board)
+        if self.record is not None and (line := self.record.add_keeper()) is not None:
+            descriptors.append(line)
+            in_transit.callback(os.close, line)
         with in_transit, suppress(OSError):
-            socket.send_fds(self._socket, [self._fork_request], [*descriptors, board])
+            socket.send_fds(self._socket, [self._fork_request], descriptors)
             if sys.platform == "darwin":
                 return in_transit.pop_all()
         return in_transit

@@ -13,6 +13,8 @@ from cluster.features.handlers.slow_nodes import HANDOVER_MEASUREMENTS
 from cluster.features.handlers.suspicions import SILENT_NODE_S
 from hooks.limits import HookLimits
 from tremula.client import ClientOptions
+from tremula.jobs.backoff import DEFAULT_DELAYS_MS
+from tremula.limits.events import JOB_SILENCE_MS
 
 
 class Delay(NamedTuple):
@@ -48,6 +50,11 @@ BOUNDS: Final = {
     "timer": Bound("A due timer is handled", 1.0, (ELECTION, ATTEMPT)),
     "job": Bound("A job completes", 1.0, (ELECTION, JOB_LEASE)),
 }
+LOST_WORKER_DELAYS: Final = {
+    "plain": (JOB_LEASE, Delay("the first backoff", DEFAULT_DELAYS_MS[0] / 1000)),
+    "overlap": (Delay("its missing heartbeats", JOB_SILENCE_MS / 1000),),
+}
+"""What a running job waits for if its worker is killed or unplugged, and is not restarted."""
 OF_HOOKS: Final = ("call", "event", "timer")
 SUSPECTED_S: Final = ELECTION.seconds + SILENT_NODE_S + IDLE_POLL_INTERVAL_S
 """A lost node may have started the events of this period, which wait for SESSION, not ATTEMPT."""

@@ -38,6 +38,7 @@ from simulation.node.workloads.liveness.bounds import (
     SLOW_NODE,
     SUSPECTED_S,
 )
+from simulation.node.workloads.liveness.lost_workers import FAULTS, FUNCTIONS, LostWorker
 from simulation.node.workloads.liveness.troubles import (
     FEW_DEAD_LETTERS,
     LIMITS,
@@ -56,6 +57,7 @@ WORKERS: Final = (7_110, 7_111)
 WORKERS_PROBABILITY: Final = 0.4  # otherwise the nodes run the application
 TROUBLED_CLIENT: Final = 7_112
 TROUBLES_PROBABILITY: Final = 0.4
+LOST_WORKER_PROBABILITY: Final = 0.5
 LIVENESS_S: Final = 60.0
 ONSET_S: Final = 1.5  # from the first probes to the lasting faults
 PROBE_EVERY_S: Final = 0.6  # on average, over all clients
@@ -86,11 +88,13 @@ def with_liveness(options: Options, random: Random) -> Options:
     limits = options.limits | polls | (LIMITS if troubles else {})
     if troubles and len(options.workloads) == 1:  # the others expect their dead letters to fit
         limits |= FEW_DEAD_LETTERS
+    lost_worker = (random.choice(FAULTS), random.choice(FUNCTIONS))
     return replace(
         options,
         clients=2,
         limits=limits,
         troubles=troubles,
+        lost_worker=lost_worker if random.random() < LOST_WORKER_PROBABILITY else (),
         safety_s=options.safety_s / 3,
         faults={kind: share for kind, share in options.faults.items() if kind not in NEED_OPERATOR},
         compact_entries=5 * options.compact_entries,  # as many snapshots as in a shorter run
@@ -123,6 +127,8 @@ class Liveness(Workload):
         if world.options.troubles:
             self._troubles = Troubles(world, self.fork_random())
             self.tasks.append(partial(self._run_troubles, self._troubles))
+        if world.options.lost_worker:
+            self.tasks.append(partial(self._lose_worker, self.fork_random()))
 
     def register(self, machine: Machine, registry: Registry) -> None:
         if self._troubles is not None:
@@ -138,6 +144,13 @@ class Liveness(Workload):
             self._waiting += 1
             await troubles.run(client)
             self._waiting -= 1
+
+    async def _lose_worker(self, random: Random) -> None:
+        await self.has_begun.wait()
+        self._waiting += 1
+        await trio.sleep_until(self._settled_s)
+        await LostWorker(self.world, random, self.quorum[0]).run()
+        self._waiting -= 1
 
     async def _run_worker(self, number: int, random: Random) -> None:
         async with self.world.open_client(number, random) as client:

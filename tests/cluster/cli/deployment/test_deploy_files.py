@@ -26,6 +26,8 @@ from tests.harness.cli_node import run
 from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
 from tests.harness.waiting import until_sync
+from tremula.worker.__main__ import _parser as worker_parser
+from tremula.worker.restarts import DIRECTORY_VARIABLE
 
 DEPLOY = ROOT / "configs" / "deploy"
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
@@ -36,6 +38,8 @@ OBJECTS = {
     for path in (DEPLOY / "kubernetes").glob("*.yaml")
     for each in yaml.safe_load_all(path.read_text())
 }
+WORKER_UNIT = DEPLOY / "tremula-worker.service"
+WORKER_MANIFEST = DEPLOY / "worker.yaml"
 STATEFUL_SET = OBJECTS["StatefulSet", "tremula"]["spec"]
 POD = STATEFUL_SET["template"]["spec"]
 (CONTAINER,) = POD["containers"]
@@ -69,6 +73,21 @@ def test_supervisors_wait_for_a_graceful_shutdown() -> None:
         *re.findall(r"TimeoutStopSec=(\d+)", UNIT.read_text()),
     ]
     assert min(map(int, waits)) > seconds_max(NodeLimits().hooks, has_attempts=True) == 73
+
+
+def test_the_worker_files_let_a_successor_continue() -> None:
+    """Their flags exist, the drain fits into the shutdown, and the record outlasts a restart."""
+    unit = dict(re.findall(r"^(\w+)=(.*)", WORKER_UNIT.read_text(), re.MULTILINE))
+    pod = yaml.safe_load(WORKER_MANIFEST.read_text())["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    assert container["command"] == ["tremula-worker"]
+    for arguments, limit_s in [
+        (unit["ExecStart"].split()[2:], int(unit["TimeoutStopSec"])),
+        (container["args"], pod["terminationGracePeriodSeconds"]),
+    ]:
+        assert worker_parser().parse_args(arguments).drain < limit_s
+    assert unit["Environment"] == f"{DIRECTORY_VARIABLE}=/run/{unit['RuntimeDirectory']}"
+    assert unit["RuntimeDirectoryPreserve"] == "yes"
 
 
 def test_first_start_does_not_wait_for_readiness() -> None:
@@ -117,7 +136,7 @@ def test_one_configuration_serves_all_pods(tmp_path: Path) -> None:
 @needs("systemd-analyze")
 def test_systemd_accepts_the_unit_and_rates_it_as_hardened() -> None:
     """Its exposure is at most 2.0 of 10."""
-    assert "tremula" not in output_of("systemd-analyze", "verify", UNIT)
+    assert "tremula" not in output_of("systemd-analyze", "verify", UNIT, WORKER_UNIT)
     output_of("systemd-analyze", "security", "--offline=true", "--threshold=20", UNIT)
 
 
@@ -157,7 +176,7 @@ def test_kubernetes_accepts_the_manifests_as_restricted(tmp_path: Path) -> None:
             stack.callback(server.kill)
         label = ["label", "namespace", "default", "pod-security.kubernetes.io/warn=restricted"]
         until_sync(lambda: subprocess.run([*kubectl, *label], check=False).returncode == 0)
-        manifests = f"--filename={DEPLOY / 'kubernetes'}"
+        manifests = f"--filename={DEPLOY / 'kubernetes'},{WORKER_MANIFEST}"
         applied = output_of(*kubectl, "apply", "--validate=strict", manifests)
-    assert applied.count(" created\n") == len(OBJECTS)
+    assert applied.count(" created\n") == len(OBJECTS) + 1
     assert "Warning" not in applied

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from hooks.execution.membership.resumption import Resumption
-from hooks.workers.survivors import identity_of
+from hooks.replicated.worker_identities import identity_of
 from pubsub.group_state.handovers import replaces
 from pubsub.groups import assignments_version
 from simulation.node.hook_worker import HookWorker, OldHookWorker

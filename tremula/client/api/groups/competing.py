@@ -28,6 +28,7 @@ Each item of a fetch's result has one of these forms:
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from typing import Any, Final
 
 from tremula.client.api.groups.delivery import CLOSED, Delivery, Waiter
@@ -103,7 +104,9 @@ class CompetingIntake:
         self._fetching = False
         self._session_losses = 0  # how often the session was lost
         self._draining = False
-        self._asks_for_packed = self._sends_acks = True  # until a node of an old release refuses
+        # Nodes of old releases refuse the last arguments of a fetch, and `group.ack`.
+        self._fetch_flags = [True, True]  # `packed` and `tells_unreadable`
+        self._sends_acks = True
         self._client_id = 0
         self._seq = 0
         self._has_capacity = trio.Event()
@@ -283,7 +286,7 @@ class CompetingIntake:
         while True:
             arguments = [
                 self._host.group, self._host.member, events_max, FETCH_BYTES_MAX, wait_ms, True,
-                *([True] if self._asks_for_packed else []),
+                *self._fetch_flags,
             ]  # fmt: skip
             try:
                 return await self._requesting.request(
@@ -296,8 +299,8 @@ class CompetingIntake:
                 if error.code in RETRY_WINDOW_REASONS:
                     self._client_id = 0
                     return None
-                if isinstance(error, Malformed) and self._asks_for_packed:
-                    self._asks_for_packed = False
+                if isinstance(error, Malformed) and self._fetch_flags:
+                    self._fetch_flags.pop()
                 elif is_permanent(error):
                     return error
                 wait_ms = 0  # Collect whatever it leased now.
@@ -311,11 +314,14 @@ class CompetingIntake:
         items: list[Any],
         waited_ms: int,
         lease_ms: int | None = None,
+        unreadable: Sequence[Any] = (),
     ) -> None:
         """Accept leased events. The lease started no earlier than the node proposed it.
 
         Nodes of the first release omit `lease_ms`, so the initial duration is assumed.
         """
+        if unreadable:
+            self._on_unreadable(token, unreadable)
         if not items:
             return
         if lease_ms is not None:  # a repeated response may have no lease time left
@@ -345,14 +351,17 @@ class CompetingIntake:
             self._ready.append(delivery)
         self._host.tell_news()
 
-    def _release_all(self, token: int, deadline_ms: int, items: list[Any], *_: int) -> None:
+    def _on_unreadable(self, token: int, unreadable: Sequence[Any]) -> None:
+        """Handle leased jobs that this member may not read."""
+
+    def _release_all(self, token: int, deadline_ms: int, items: list[Any], *_: object) -> None:
         """Return what a fetch of a lost session has leased, without using up an attempt.
 
         The response to a repeated fetch may predate the new session, and another member may have
         the events. Those still leased are redelivered at once; the cluster rejects the others.
         """
         # A node that is too old for packed events may not know "later" either.
-        verdict: list[Any] = ["later", 0] if self._asks_for_packed else ["nack", [0, None]]
+        verdict: list[Any] = ["later", 0] if self._fetch_flags else ["nack", [0, None]]
         removed = [item[1] for item in items if isinstance(item[1], int)]
         for revision in (*_retained_revisions(items), *removed):
             self._queue_settlement([revision, token, *verdict])

@@ -61,7 +61,7 @@ class HookAttachment:
         identifies the worker, by default with its host and its process id.
         """
         self._name = name or f"{socket.gethostname()[:48]}-{os.getpid()}"
-        self._secret = os.urandom(16)
+        self.secret = os.urandom(16)
         self._sessions = 0
         self._calls = HookCalls(executor)
         self._hooks = hooks
@@ -123,7 +123,7 @@ class HookAttachment:
             plan = self._plan_of(each["name"])
             hooks.append({**each, "runs_on": [plan.loop, plan.loop_reason]})
         self._sessions += 1
-        identity = WorkerIdentity(self._name, self._secret, self._sessions)
+        identity = WorkerIdentity(self._name, self.secret, self._sessions)
         session = self._session_type(identity, self._calls, hooks, self._decide, self._has_deployed)
         self._session = session
         if self._is_draining:

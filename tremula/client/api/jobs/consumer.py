@@ -9,7 +9,7 @@ exception that ended the block of the iterator or client, if there was one.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
@@ -128,8 +128,14 @@ class Jobs:
         """
         registration = self._worker.registration
         registration.set_functions(policies, jobs_max or self.concurrency, deployment)
+        self._worker.heartbeats.set_functions(policies)
         if self.is_connected:  # its next fetch may be seconds away
             self._nursery.start_soon(registration.send_if_due)
+            self._nursery.start_soon(self._worker.heartbeats.declare)
+
+    def watch_taken(self, on_taken: Callable[[Delivery], None]) -> None:
+        """Have each job with `overlap` reported that has gone to other workers while it ran."""
+        self._worker.on_taken = on_taken
 
     def resize(self, concurrency: int, *, extra_jobs: int = 0, extra_leases: int = 0) -> None:
         """Change the concurrency. The extra numbers add to it, but not to the prefetching."""

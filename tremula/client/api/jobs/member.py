@@ -16,6 +16,7 @@ fetches and settles. Jobs add these concerns:
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Any, Final
@@ -27,10 +28,12 @@ from tremula.client.api.groups.delivery import Delivery, Waiter
 from tremula.client.api.groups.intake import Intake
 from tremula.client.api.jobs.function_limits import WAIT_S_MAX
 from tremula.client.api.jobs.handle import Job, log
+from tremula.client.api.jobs.heartbeats import Heartbeats
 from tremula.client.api.jobs.large_results import LargeResults
 from tremula.client.api.jobs.lease_keeper import JobLeaseKeeper
 from tremula.client.api.jobs.registration import Registration
 from tremula.client.api.jobs.transaction_outcomes import TransactionOutcomes
+from tremula.client.api.jobs.unreadable import UnreadableJobs
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.call import RETRY_WINDOW_REASONS
 from tremula.errors import (
@@ -75,6 +78,7 @@ class _JobIntake(CompetingIntake):
         self._last_token = 0  # of the last fetch whose response was read
         # The jobs that were cancelled during the pending fetch, whose response may have them.
         self._cancelled_ids: list[int] | None = None
+        self._unreadable = UnreadableJobs(worker.queue)
         self.transactions = TransactionOutcomes()
 
     def next_nowait(self) -> Delivery | None:
@@ -107,6 +111,7 @@ class _JobIntake(CompetingIntake):
             nursery.start_soon(self._adapt_prefetch)
             nursery.start_soon(self.transactions.run, self._send_now, self._host.tell_news)
             nursery.start_soon(self._watch_cancellations)
+            nursery.start_soon(self._worker.heartbeats.run, self.was_busy)
             if (connect := self._requesting.open_another) is not None:
                 nursery.start_soon(JobLeaseKeeper(self, self._worker.queue, connect).run)
 
@@ -171,8 +176,19 @@ class _JobIntake(CompetingIntake):
         if self._worker.registration.is_due:
             await self._worker.registration.send_if_due()
             return None
+        if self._worker.heartbeats.must_declare:
+            await self._worker.heartbeats.declare()
+        if self._unreadable.pause_until > trio.current_time():
+            await trio.sleep_until(self._unreadable.pause_until)
+            return None
         self._cancelled_ids = []
         return await super()._fetch()
+
+    def _on_unreadable(self, token: int, unreadable: Sequence[Any]) -> None:
+        delay_ms = self._unreadable.give_back(unreadable)
+        for job_id, _ in unreadable:
+            self._queue_settlement([job_id, token, "later", delay_ms])
+        self.expedite()
 
     async def _send(
         self, batch: list[QueuedVerdict[Waiter]], sent_at: float, *, is_certain: bool
@@ -229,7 +245,7 @@ class _JobIntake(CompetingIntake):
         super()._accept_leased(*response)
         cancelled_ids, self._cancelled_ids = self._cancelled_ids, None
         for job_id in cancelled_ids or ():
-            self._release_prefetched(job_id)
+            self.release_prefetched(job_id)
         if self._worker.isolates_suspects:
             self._keep_only_a_suspect()
 
@@ -292,11 +308,12 @@ class _JobIntake(CompetingIntake):
     def _cancel(self, job_id: int) -> None:
         """Signal a running job to stop, or release a prefetched one, which ends it."""
         self._worker.cancel(job_id)
-        self._release_prefetched(job_id)
+        self.release_prefetched(job_id)
         if self._cancelled_ids is not None:
             self._cancelled_ids.append(job_id)
 
-    def _release_prefetched(self, job_id: int) -> None:
+    def release_prefetched(self, job_id: int) -> None:
+        """Give a job back unless it has started."""
         if self._limits.is_waiting(job_id):
             self._recall_waiting()
         for delivery in [each for each in self._ready if each.revision == job_id]:
@@ -330,6 +347,8 @@ class QueueMember(Consumer):
         self.cluster_id = ""
         self.large_results = LargeResults(requesting, self)
         self.registration = Registration(requesting, queue, self.member)
+        self.heartbeats = Heartbeats(requesting, queue, self.member, self._on_taken)
+        self.on_taken: Callable[[Delivery], None] = lambda delivery: None  # a running job
         self._hazards: HazardReporter | None = None
         self._cut_short: dict[Delivery, float] = {}  # the deadlines of cancelled jobs
 
@@ -430,6 +449,14 @@ class QueueMember(Consumer):
             if delivery.revision == job_id:
                 cancelling.set()
 
+    def _on_taken(self, job_id: int, token: int) -> None:
+        """Give up a job with `overlap` that has gone to other workers while this one was silent."""
+        for delivery in list(self.in_flight):
+            if (delivery.revision, delivery.token) == (job_id, token):
+                self.on_taken(delivery)
+        if isinstance(self._intake, _JobIntake):
+            self._intake.release_prefetched(job_id)
+
     async def learn_grace(self, job_id: int) -> None:
         """Find out when the lease of a cancelled job ends. The cancelling client chose that."""
         delivery = next((each for each in self.in_flight if each.revision == job_id), None)
@@ -515,6 +542,7 @@ class QueueMember(Consumer):
             self._set_ttl(min(max(lease_ms, MEMBER_TTL_MS), SESSION_TTL_MS_MAX))
         error = await super()._join()
         self.registration.on_joined()
+        self.heartbeats.on_joined()
         return error
 
     def _make_intake(self, settings: dict[str, Any]) -> Intake:

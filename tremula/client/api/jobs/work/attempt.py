@@ -33,6 +33,7 @@ TIMEOUT: Final = "timeout"
 CANCELLED: Final = "cancelled"
 LOST: Final = "lost"
 STOPPED: Final = "stopped"
+TAKEN: Final = "taken over"  # by another worker, with `overlap`
 
 
 def margin_s(job: Job) -> float:

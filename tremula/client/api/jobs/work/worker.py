@@ -23,6 +23,7 @@ from typing import Final
 
 import trio
 
+from tremula.client.api.groups.delivery import Delivery
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.client.api.jobs.handle import Job, log
 from tremula.client.api.jobs.options import ONE_BY_DEFAULT, Functions, Working
@@ -33,6 +34,7 @@ from tremula.client.api.jobs.work.attempt import (
     CANCELLED,
     LOST,
     STOPPED,
+    TAKEN,
     TIMEOUT,
     ClaimedAttempt,
     Executor,
@@ -89,6 +91,7 @@ class Work:
         self._changed = trio.Event()
         self._variables = copy_context()  # for attempts that the task of another one starts
         self._nursery: trio.Nursery | None = None
+        jobs.watch_taken(self._on_taken)
 
     @property
     def is_claiming(self) -> bool:
@@ -293,6 +296,10 @@ class Work:
             self._waiting[attempt].cancel()
         else:
             self._executor.stop(attempt)
+
+    def _on_taken(self, delivery: Delivery) -> None:
+        for attempt in [each for each in self._attempts if each.job.delivery is delivery]:
+            self.stop(attempt, TAKEN)
 
     def _replace_stuck(self, attempt: ClaimedAttempt) -> None:
         log.error("%r is %s", attempt.job, STUCK_NOTE, extra={"job_id": attempt.job.id})
