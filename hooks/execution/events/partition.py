@@ -164,6 +164,11 @@ class Item:
         """Whether it is a call that has ended, or a timer that was replaced or cancelled."""
         return self.guard is not None and not self.guard.is_current()
 
+    @property
+    def keeps_failing(self) -> bool:
+        """Whether more than its first attempt has failed, or the cluster tends to return it."""
+        return self.attempt > 2 or bool(self.failed_probes) or self.may_lose
+
     def function_in(self, definition: HandlerDefinition) -> str | None:
         """Return the function of a `HookGroup` that handles it, or None for another handler."""
         assert self.delivery is not None, "it is not finished"

@@ -22,6 +22,7 @@ class TurnQueue:
         self.used_ms = 0
         self.running = 0  # turns
         self.charged_to_ms = 0
+        self.token_due_ms = 0  # from when its bucket has a token; 0 unless a repetition has failed
 
     def first(self) -> KeyQueue | None:
         return next(iter(self.keys), None) or self.repeating.first()
@@ -33,14 +34,14 @@ class Turns:
     def __init__(self, definition: HandlerDefinition) -> None:
         self.definition = definition
         self.interval_ms = 0  # between two turns, at the handler's `rate`
-        self.events, self._retries, self._failing = TurnQueue(), TurnQueue(), TurnQueue()
+        self.events, *self._repeating = (TurnQueue() for _ in range(4))
+        self._polls, self._retries, self._failing = self._repeating
         self.others: dict[KeyQueue, TurnQueue] = {}  # the ready keys that are not in `events`
         # By the key that leads the turn: its queue, and whether the cluster tends to return it.
         self.running: dict[KeyQueue, tuple[TurnQueue, bool]] = {}
         self.following = 0  # events that are in a series, and have not started
         self._calls = defaultdict[str | None, TurnQueue](TurnQueue)  # by function
         self._level_ms = 0  # an idle queue saves up no time: it counts as having used this much
-        self._token_due_ms = 0  # from when the bucket of the failing keys has a token
         self._busy_until_ms = 0
 
     def __bool__(self) -> bool:
@@ -56,8 +57,8 @@ class Turns:
         """Add a key that has become ready. Hot path."""
         item = key.events[0]
         if key.is_repeating:
-            keeps_failing = item.attempt > 2 or item.failed_probes or item.may_lose
-            queue = self._failing if keeps_failing and not key.has_snoozed else self._retries
+            of_failure = self._failing if item.keeps_failing else self._retries
+            queue = self._polls if key.has_snoozed else of_failure
             # Later keys may pass it for as long as it has been in trouble.
             queue.repeating.push(0 if first else now_ms + (now_ms - key.since_ms), key)
         else:
@@ -72,32 +73,31 @@ class Turns:
         """Return the key whose turn it is, without removing it. Hot path."""
         if not self.others:
             return next(iter(self.events.keys), None)
-        queues = (*self._calls.values(), self.events, self._retries, self._failing)
+        queues = (*self._calls.values(), self.events, *self._repeating)
         ready = [each for each in queues if self._may_start(each.first())]
-        is_contended = len(ready) > 1 or self.following or now_ms < self._busy_until_ms
-        if is_contended and now_ms < self._token_due_ms and self._failing in ready:
-            ready.remove(self._failing)
+        with_token = [each for each in ready if each.token_due_ms <= now_ms]
+        if with_token or self.following or now_ms < self._busy_until_ms:
+            ready = with_token
         return min(ready, key=lambda each: self._rank(each, now_ms)).first() if ready else None
 
     def begin(self, key: KeyQueue, queue: TurnQueue, now_ms: int) -> None:
-        """Start to charge a queue for a turn, which also costs its part of the `rate`. Hot path."""
+        """Start to charge a queue for a turn, and its part of the `rate`. Hot path."""
         rate_ms = self.interval_ms * self.definition.concurrency * self._charge(queue, now_ms)
         queue.running += 1
         self.running[key] = queue, key.events[0].may_lose
-        if queue is self._failing:
-            rate_ms //= 2  # its token has paid for the rest
+        if queue.token_due_ms:
             token_ms = max(PROBE_INTERVAL_MS, _FAILURE_WEIGHT * self.interval_ms)
-            due_ms = max(self._token_due_ms, now_ms - (_FAILURE_WEIGHT - 1) * token_ms)
-            self._token_due_ms = min(due_ms, now_ms) + token_ms
+            due_ms = max(queue.token_due_ms, now_ms - (_FAILURE_WEIGHT - 1) * token_ms)
+            queue.token_due_ms = min(due_ms, now_ms) + token_ms
         self._level_ms = max(self._level_ms, queue.used_ms)
-        queue.used_ms = self._level_ms + max(1, rate_ms)  # no turn is free
+        queue.used_ms = self._level_ms + 1 + rate_ms // (2 if queue is self._failing else 1)
         if not key.is_repeating:
             self.count_started(1, now_ms)
 
     def count_started(self, events: int, now_ms: int) -> None:
         """Note that keys which are not repeating have started so many events. Hot path."""
         until_ms = max(now_ms, self._busy_until_ms) + events * _BUSY_MS_PER_EVENT
-        self._busy_until_ms = min(until_ms, now_ms + PROBE_INTERVAL_MS)
+        self._busy_until_ms = min(until_ms, now_ms + 4 * PROBE_INTERVAL_MS)
 
     def end(self, key: KeyQueue, now_ms: int, state: KeyState) -> None:
         """Settle the charge for a turn, after which its key has this state. Hot path."""
@@ -105,21 +105,22 @@ class Turns:
         self._charge(queue, now_ms)
         queue.running -= 1
         turn_ms = now_ms - key.turn_began_ms
-        if queue is not self._retries and queue is not self._failing:
+        if queue not in self._repeating:
             if len(queue.keys) == len(self.events.keys) + len(self.others):  # it has delayed no one
                 self._level_ms = max(self._level_ms, queue.used_ms)
         elif may_lose or state is KeyState.RETRY:
-            if queue is self._retries:  # the key leaves them, so they must not pay for its hanging
+            if queue is not self._failing:  # the key leaves it, so it must not pay for a hang
                 turn_ms = min(turn_ms, PROBE_INTERVAL_MS)
             queue.used_ms += turn_ms * (_FAILURE_WEIGHT - 1)
-        elif state is KeyState.SNOOZE:
-            queue.used_ms += turn_ms  # so that polls get a third of the time beside other keys
-        elif queue is self._failing:
-            self._token_due_ms = 0
+            queue.token_due_ms = queue.token_due_ms or 1  # long ago: the bucket is full
+        else:  # polls pay twice, so that they get a third of the time beside other keys
+            queue.used_ms += turn_ms if state is KeyState.SNOOZE else 0
+            queue.token_due_ms = 0
 
     def due_ms(self, now_ms: int) -> int | None:
-        """Return when a failing key gets the token that it lacks, or None."""
-        return self._token_due_ms if now_ms < self._token_due_ms and self._failing.first() else None
+        """Return when a repeating key gets the token that it lacks, or None."""
+        times = (each.token_due_ms for each in self._repeating if each.first())
+        return min((each for each in times if each > now_ms), default=None)
 
     def _rank(self, queue: TurnQueue, now_ms: int) -> int:
         """Count each running turn in advance, or one queue would get all free slots."""
@@ -128,9 +129,8 @@ class Turns:
 
     def _charge(self, queue: TurnQueue, now_ms: int) -> int:
         """Charge for the running turns. The returned weight gives all calls together one share."""
-        weight = 1
-        if queue is not self.events and queue not in (self._retries, self._failing):
-            weight += sum(1 for each in self._calls.values() if each.keys and each is not queue)
+        rivals = self._calls.values() if queue in self._calls.values() else ()
+        weight = 1 + sum(1 for each in rivals if each.keys and each is not queue) if rivals else 1
         queue.used_ms += (now_ms - queue.charged_to_ms) * queue.running * weight
         queue.charged_to_ms = now_ms
         return weight
