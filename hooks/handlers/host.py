@@ -72,6 +72,7 @@ class _HostCall(SupervisedCall):
         super().__init__(request, self._end)
         self.job_id = attempt.delivery.event.revision if attempt.is_job else None
         self.cancel_signal = attempt.cancel_signal
+        self.has_overlap = attempt.is_job and attempt.handler.overlap
         self.output_max = limits.output_shown_bytes_max
         self.has_ended = False  # its code no longer runs
         self._attempt = attempt

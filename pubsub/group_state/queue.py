@@ -311,6 +311,13 @@ class Queue(CompetingGroup):
             full_us = max(self._full_us, self._apply.elapsed_ms * 1000)
             self._full_us = full_us + jobs * rate_ms * 1000 // rate_jobs
 
+    def refund_rates(self, job_id: int) -> None:
+        """Return what the claim of a job has taken from its own rate and from the queue's."""
+        rates.refund(self._apply, job_id)
+        self._charge_rate(-1)
+        statement = "UPDATE job_queues SET full_us = ? WHERE group_id = ?"
+        self._apply.connection.execute(statement, (self._full_us, self.id))
+
     # --- outcomes of leased jobs ---
 
     def complete_all(self, events: Sequence[PendingFields]) -> None:

@@ -93,6 +93,10 @@ class _Bucket:
         self._full_us += self._interval_us
         self.wake()
 
+    def return_token(self) -> None:
+        self._full_us = max(self._now_us, self._full_us - self._interval_us)
+        self.wake()
+
     def add_to_line(self, place: _Place, *, is_admitted: bool) -> None:
         self._execute(
             "UPDATE job_rates SET group_id = ?, is_admitted = ?, rank = ? WHERE id = ?",
@@ -205,6 +209,12 @@ def charge_or_hold(apply: Apply, job_id: int) -> bool:
     _remove_from_line(apply, job_id)
     bucket.take_token()
     return True
+
+
+def refund(apply: Apply, job_id: int) -> None:
+    """Return the token of a job that was claimed, and has not started."""
+    if found := _load(apply, job_id):
+        found[0].return_token()
 
 
 def withdraw(apply: Apply, job_id: int) -> None:

@@ -35,6 +35,7 @@ from tremula.client.api.jobs.work.worker import (
     on_stop_signal,
     work,
 )
+from tremula.client.connection.environment import ConnectionSettings
 from tremula.django import overrides, results
 from tremula.django.adoption import adopt_tasks, move_task
 from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
@@ -290,10 +291,12 @@ def program_of(
         return handlers
 
     by_queue: dict[str | None, Worker] = {each.job_queue: each for each in workers}
-    by_queue[None] = workers[0]  # for the hooks
-    return WorkerProgram(
-        command, load, lambda queue: by_queue[queue].connection_settings(), identity
-    )
+
+    def connection_of(queue: str | None) -> ConnectionSettings:
+        """The hooks use the first queue's, and so does a queue that only a dead worker had."""
+        return by_queue.get(queue, workers[0]).connection_settings()
+
+    return WorkerProgram(command, load, connection_of, identity)
 
 
 async def run_in_threads(workers: Sequence[Worker], how: Working) -> None:

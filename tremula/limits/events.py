@@ -130,6 +130,7 @@ JOBS_FOUND_MAX: Final = 100_000  # ids in one response
 JOBS_BACKFILLED_MAX: Final = 200  # that one command gives the options of a new definition
 JOBS_BACKFILLED_BYTES_MAX: Final = 2 * 1024 * 1024  # of their contents
 JOBS_BACKFILL_SCANNED_MAX: Final = 20_000  # of any queue, among which that command looks for them
+GIVEN_BACK_MAX: Final = 50  # unreadable jobs in one request, each of which rewrites its lease
 JOB_SILENCE_MS: Final = 1_500  # after which a worker's jobs with `overlap` go to other workers
 JOB_DEFINITIONS_MAX: Final = 2_000  # functions that are registered for one queue
 JOB_SCHEDULES_MAX: Final = 500  # schedules that the functions of one queue declare

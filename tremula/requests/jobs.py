@@ -142,7 +142,21 @@ def job_suspect(up_to_elapsed_ms: Count) -> int:
 )
 def job_worker_ended(queue: str, member: str) -> bool:
     """Remove a worker whose code has certainly ended, and return whether the queue had it. Its jobs
-    count a loss. Those with the default backoff are ready at once."""
+    count a loss. After their first, those with the default backoff are ready at once."""
+
+
+@Request(
+    "job.give_back",
+    MUTATION,
+    "pubsub.jobs.lost_workers:give_back",
+    "jobs.work queue",
+    BOUNDED,
+    since=16,
+    wakes_fetches=True,
+)
+def job_give_back(queue: str, member: str, token: Count, ids: list[Count], delay_ms: Count) -> int:
+    """Postpone up to 50 leased jobs that have not started, and return how many were still leased.
+    Unlike the verdict `later`, this also returns their share of each `rate`."""
 
 
 @Request(

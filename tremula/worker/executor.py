@@ -55,6 +55,7 @@ class _JobCall(SupervisedCall):
         super().__init__(request, on_end)
         self.job_id = job.id
         self.cancel_signal = job.cancelling
+        self.has_overlap = attempt.policy.overlap
         self._attempt = attempt
 
     def safe_until(self) -> float:

@@ -67,29 +67,37 @@ async def end_dead_workers(own: WorkerRecord, program: WorkerProgram) -> None:
         for path in sorted(set(own.path.parent.glob(pattern)) - done):
             if (sessions := ended_sessions(path)) is None:
                 continue
-            try:
-                await _end_sessions(sessions, program)
-                path.unlink(missing_ok=True)
-            except (TremulaError, OSError, ValueError) as error:
-                if not isinstance(error, TremulaError) or is_permanent(error):
-                    log.warning("the work of a dead worker waits for its leases: %s", error)
-                    done.add(path)
+            if all([await _try_to_end(each, program) for each in sessions]):
+                done.add(path)
+                with suppress(OSError):
+                    path.unlink()
         await trio.sleep(POLL_S)
 
 
-async def _end_sessions(sessions: Sequence[Sequence[str]], program: WorkerProgram) -> None:
+async def _try_to_end(session: Sequence[str], program: WorkerProgram) -> bool:
+    """Return False if it is worth another try."""
+    try:
+        await _end_session(session, program)
+    except (TremulaError, OSError, ValueError) as error:
+        if isinstance(error, TremulaError) and not is_permanent(error):
+            return False
+        log.warning("the work of a dead worker waits for its leases: %s", error)
+    return True
+
+
+async def _end_session(session: Sequence[str], program: WorkerProgram) -> None:
     """Raises TremulaError, or ValueError for a session that this release does not know."""
-    for kind, *names in sessions:
-        arguments: Sequence[object]
-        if kind == JOBS:
-            queue, request, arguments = names[0], "job.worker_ended", names
-        else:
-            queue, request, arguments = None, "hook.worker_ended", [*map(bytes.fromhex, names)]
-        endpoints, tls, options = program.connection_of(queue)
-        async with open_trio_client(endpoints, tls=tls, options=options) as client:
-            if await client.request(request, arguments):
-                work = f"jobs in {queue}" if queue else "hooks"
-                log.info("a worker on this machine has died, and its %s can continue", work)
+    kind, *names = session
+    arguments: Sequence[object]
+    if kind == JOBS:
+        queue, request, arguments = names[0], "job.worker_ended", names
+    else:
+        queue, request, arguments = None, "hook.worker_ended", [*map(bytes.fromhex, names)]
+    endpoints, tls, options = program.connection_of(queue)
+    async with open_trio_client(endpoints, tls=tls, options=options) as client:
+        if await client.request(request, arguments):
+            work = f"jobs in {queue}" if queue else "hooks"
+            log.info("a worker on this machine has died, and its %s can continue", work)
 
 
 def _delete_stale(directory: Path) -> None:

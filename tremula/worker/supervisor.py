@@ -15,7 +15,7 @@ import os
 import shutil
 import signal
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from hashlib import blake2b
 from math import inf
@@ -51,6 +51,7 @@ from tremula.worker.restarts import JOBS, end_dead_workers, open_record
 from tremula.worker.source_watch import SourceWatch
 
 WATCH_INTERVAL_S: Final = 0.5
+REAP_DELAY_S: Final = 0.05  # in which a task that waits for the process gets its status
 SLOW_LOAD_S: Final = 10.0
 EXIT_S_MIN: Final = 1.0  # for the shut-down callbacks, even if `drain_s` has elapsed
 ECHO_S: Final = 0.25  # a wrapper script may pass on a signal that this process has received too
@@ -96,6 +97,17 @@ async def _warn_of_slow_load(scope: trio.CancelScope) -> None:
         log.warning("still waiting for the import of the code, an @on_startup function or a node")
 
 
+async def _reap_orphans() -> None:
+    """Do the duty of a container's first process, which inherits the keepers of old templates."""
+    while True:
+        await trio.sleep(WATCH_INTERVAL_S)
+        with suppress(ChildProcessError):
+            while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                await trio.sleep(REAP_DELAY_S)
+                with suppress(ChildProcessError):
+                    os.waitpid(ended.si_pid, os.WNOHANG)
+
+
 class _Supervisor:
     def __init__(
         self,
@@ -124,6 +136,8 @@ class _Supervisor:
 
     async def run(self, signals: AsyncIterator[int]) -> None:
         self._nursery.start_soon(self._obey, signals)
+        if os.getpid() == 1:
+            self._nursery.start_soon(_reap_orphans)
         if self._record is not None:
             self._nursery.start_soon(end_dead_workers, self._record, self._program)
         if self._settings.health is not None:

@@ -44,7 +44,7 @@ async def fetch(call: RouteCall) -> Response:
     arguments = [group, member, limit, FETCH_BYTES_MAX, wait_s * 1_000, True]
     timeout_ms = wait_s * 1_000 + RESPONSE_MARGIN_MS
     try:
-        lease = Lease(*await call.caller.fetch_sessions.fetch(arguments, timeout_ms))
+        lease = await call.caller.fetch_sessions.fetch(arguments, timeout_ms)
     except Rejected as error:
         if fields.get("join") is False:  # A waiting fetch must not revive a member that has left.
             raise
@@ -53,7 +53,7 @@ async def fetch(call: RouteCall) -> Response:
         elif error.code != "unknown_member":
             raise
         await call.send_request("group.join", group, member, SESSION_MS)
-        lease = Lease(*await call.caller.fetch_sessions.fetch(arguments, timeout_ms))
+        lease = await call.caller.fetch_sessions.fetch(arguments, timeout_ms)
     # Each item is `[attempt, event]`, followed by the original event if this one redelivers it.
     items: list[Any] = lease.events
     events = [_event(*item[1:]) for item in items]

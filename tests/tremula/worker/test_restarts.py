@@ -5,6 +5,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,6 +19,7 @@ from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProces
 from tremula import Client
 from tremula.runtime.processes.end_proof import ended_sessions
 from tremula.runtime.processes.process_tree import read_process, send_signal
+from tremula.runtime.supervisor.call import CLEANUP_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 APPLICATION = """
@@ -212,3 +214,65 @@ def test_a_record_needs_a_private_directory_and_ends_with_its_worker(
     (tmp_path / "records").chmod(0o777)
     assert "only this user can write" in start().log
     assert not records_in(tmp_path)
+
+
+def test_a_worker_that_is_the_first_process_leaves_no_zombies(
+    start: Start, client: Client, tmp_path: Path, name: str
+) -> None:
+    """It inherits the keepers of the code that a reload replaces."""
+    if subprocess.run([*NAMESPACE, "true"], check=False).returncode:
+        pytest.skip("needs PID namespaces")
+    worker = start(*NAMESPACE)
+    client.submit(name, "work")
+    ((_, _, grandchild),) = starts(tmp_path, 1)
+    processes = {pid: read_process(pid) for pid in worker.pids()}
+    first = next(pid for pid, each in processes.items() if each.parent == worker.process.pid)
+    for pid in processes.keys() - {first, worker.process.pid}:
+        send_signal(pid, signal.SIGKILL)
+    until_sync(lambda: sum(map(bool, map(read_process, processes))) == 2, grandchild)
+
+
+LINGERING = """
+import asyncio, time
+from pathlib import Path
+from tremula import job
+
+def note(text):
+    with open("starts", "a") as file:
+        print(text, file=file)
+
+@job("NAME", overlap=True, isolation="shared")
+async def render(job):
+    note("render")
+    await asyncio.to_thread(time.sleep, 600)
+
+@job("NAME", isolation="shared")
+async def send(job):
+    note("send")
+    while not Path("go").exists():
+        await asyncio.sleep(0.02)
+"""
+
+
+def test_a_taken_job_that_cannot_stop_restarts_no_neighbour(
+    address: str, client: Client, tmp_path: Path, name: str
+) -> None:
+    """Its thread runs on in the process of a job without `overlap`, until that job has ended."""
+    (tmp_path / "app.py").write_text(LINGERING.replace("NAME", name))
+    arguments = (*SUPERVISED, "app", "--concurrency", "2")
+    with WorkerProcess(address, tmp_path, *arguments) as worker:
+        render, send = client.submit(name, "render"), client.submit(name, "send")
+        starts(tmp_path, 2)
+        client.request("group.join", [f"job.{name}", "other", 60_000])
+        worker.process.send_signal(signal.SIGSTOP)
+        until_sync(lambda: client.request("job.show", [name, render.id])["losses"])
+        client.request("group.fetch", [f"job.{name}", "other", 1, 10_000, 0])
+        before = set(worker.pids())
+        worker.process.send_signal(signal.SIGCONT)
+        worker.wait_for("was stopped: taken over")
+        time.sleep(3 * CLEANUP_S)  # sleep: nothing may happen
+        assert before <= set(worker.pids())
+        (tmp_path / "go").touch()
+        send.wait()
+        until_sync(lambda: not before <= set(worker.pids()))
+        assert sorted(starts(tmp_path, 2)) == [["render"], ["send"]]

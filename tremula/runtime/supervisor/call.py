@@ -33,6 +33,7 @@ class SupervisedCall:
     cancels_task = False  # whether a cancelled job's async function is cancelled at once
     placement = "process"  # of a job; see job_pool.py
     may_move = True  # whether it runs in another kind of process, instead of waiting for its own
+    has_overlap = False  # whether it is a job that may run beside its next attempt
     output_max = 4096  # characters that `report` keeps
     # The pool sets these:
     id = 0  # new and higher in each process
@@ -66,6 +67,11 @@ class SupervisedCall:
         """Whether it was stopped because its event's partition moves."""
         has_partition = self.job_id is None and self.request.is_leased
         return has_partition and self.is_stopped and not self.is_overdue
+
+    @property
+    def may_linger(self) -> bool:
+        """Whether it was stopped, but may run on for as long as others need its process."""
+        return self.has_overlap and self.is_stopped and not (self.is_overdue or self.is_cancelled)
 
     def safe_until(self) -> float:
         """Return when its lease ends. Its process is killed then, even if this one is paused."""

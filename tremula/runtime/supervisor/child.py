@@ -264,7 +264,8 @@ class Child:
             self._loop_free_at = now
         is_spared = any(self._is_awaited(each, now) for each in self.calls.values())
         # The lease of a cancelled job ends early, but no other worker will run it.
-        leased = (each for each in self.calls.values() if not (is_spared and each.is_cancelled))
+        others = [each for each in self.calls.values() if not each.may_linger]
+        leased = (each for each in others if not (is_spared and each.is_cancelled))
         self.keeper.set_lease(min((each.safe_until() for each in leased), default=inf))
         for call in self.calls.values() if self.is_ready else ():
             if now >= call.deadline and not call.is_stopped:
@@ -277,6 +278,8 @@ class Child:
         is_urgent = now >= self._kill_at or any(each.is_handed_over for each in late)
         if are_all_stuck or is_urgent or (self.is_doomed and not is_spared):
             self.kill()
+        elif late and others and all(each.may_linger for each in late):
+            self.retire()
         elif late and not self.is_doomed:
             self.doom()
         elif limit and self.keeper.pid is not None and resident_bytes(self.keeper.pid) > limit:

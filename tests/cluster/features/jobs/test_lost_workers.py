@@ -103,6 +103,8 @@ def test_deaths_count_towards_losses_max(driver: Driver) -> None:
         assert wait(driver) == 1
         join(driver, "a")
         assert losses(driver, job_id) == deaths + 1
+    assert fetch(driver, "a") == (0, {}), "only its first loss skips the backoff"
+    driver.do("job.change", "mail", [job_id], {"delay_ms": 0})
     assert with_losses(driver.connection, [job_id]) == {job_id}
     fetch(driver, "a")
     assert wait(driver) == 0
@@ -119,6 +121,50 @@ def test_overlap_covers_no_job_that_older_code_runs(driver: Driver) -> None:
     fetch(driver, "a")
     assert wait(driver) == 1
     assert [*fetch(driver, "b")[1]] == [later]
+
+
+def test_a_further_function_leaves_running_jobs_covered(driver: Driver) -> None:
+    """A reload adds it."""
+    submit(driver)
+    fetch(driver, "a")
+    driver.do("job.heartbeat", "mail", "a", {**FUNCTIONS, "print": True})
+    assert wait(driver) == 1
+
+
+@pytest.mark.parametrize(("function", "released"), [("print", 0), ("send.*", 1)])
+def test_a_job_leaves_only_for_a_worker_with_its_function(
+    driver: Driver, function: str, released: int
+) -> None:
+    """Workers of one queue may have different functions."""
+    assert driver.do("job.define", "mail", "b", [{"name": function, "options": {}}]) == {}
+    submit(driver)
+    fetch(driver, "a")
+    assert wait(driver) == released
+
+
+def test_a_second_loss_separates_jobs_by_their_backoff(driver: Driver) -> None:
+    """One of them may kill each of its workers, and would take the others to their death."""
+    job_ids = [submit(driver) for _ in range(8)]
+    for member in "ab":
+        assert [*fetch(driver, member)[1]] == job_ids
+        driver.do("job.worker_ended", "mail", member)
+    assert driver.connection.execute("SELECT count(DISTINCT due_ms) FROM jobs").get > 4
+
+
+@pytest.mark.parametrize("is_own_rate", [False, True])
+def test_a_job_that_is_given_back_uses_no_rate(driver: Driver, is_own_rate: bool) -> None:
+    """It would starve the jobs behind it."""
+    rate = {"rate_jobs": 1, "rate_ms": 60_000}
+    if not is_own_rate:
+        driver.do("queue.define", "mail", rate)
+    unreadable, other = (submit(driver, **(rate if is_own_rate else {})) for _ in range(2))
+    token, leased = fetch(driver, "a")
+    assert leased == {unreadable: 1}
+    assert driver.do("job.give_back", "mail", "b", token, [unreadable], 5_000) == 0
+    for count in (1, 0):
+        assert driver.do("job.give_back", "mail", "a", token, [unreadable], 5_000) == count
+    driver.do("job.due", driver.machine.steady_ms)
+    assert fetch(driver, "a")[1] == {other: 1}
 
 
 def test_many_jobs_are_released_in_slices(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,6 +196,8 @@ def test_the_jobs_of_an_ended_worker_skip_only_the_default_backoff(driver: Drive
         ("job.heartbeat", "mail", "nobody"),
         ("job.heartbeat", "post", "a"),
         ("job.worker_ended", 7, "a"),
+        ("job.give_back", "mail", "a", 1, ["one"], 0),
+        ("job.give_back", "mail", "a", 1, [1] * 51, 0),
         ("job.suspect", "soon"),
         ("hook.worker_ended", "text"),
     ],

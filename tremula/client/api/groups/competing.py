@@ -28,7 +28,6 @@ Each item of a fetch's result has one of these forms:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from typing import Any, Final
 
 from tremula.client.api.groups.delivery import CLOSED, Delivery, Waiter
@@ -314,14 +313,11 @@ class CompetingIntake:
         items: list[Any],
         waited_ms: int,
         lease_ms: int | None = None,
-        unreadable: Sequence[Any] = (),
     ) -> None:
         """Accept leased events. The lease started no earlier than the node proposed it.
 
         Nodes of the first release omit `lease_ms`, so the initial duration is assumed.
         """
-        if unreadable:
-            self._on_unreadable(token, unreadable)
         if not items:
             return
         if lease_ms is not None:  # a repeated response may have no lease time left
@@ -351,10 +347,7 @@ class CompetingIntake:
             self._ready.append(delivery)
         self._host.tell_news()
 
-    def _on_unreadable(self, token: int, unreadable: Sequence[Any]) -> None:
-        """Handle leased jobs that this member may not read."""
-
-    def _release_all(self, token: int, deadline_ms: int, items: list[Any], *_: object) -> None:
+    def _release_all(self, token: int, deadline_ms: int, items: list[Any], *_: int) -> None:
         """Return what a fetch of a lost session has leased, without using up an attempt.
 
         The response to a repeated fetch may predate the new session, and another member may have

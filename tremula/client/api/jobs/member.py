@@ -16,7 +16,7 @@ fetches and settles. Jobs add these concerns:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from typing import Any, Final
@@ -61,6 +61,7 @@ CANCELLING: Final = "hooks.job.cancelling"
 CANCELLED: Final = "cancelled"
 CREDITS: Final = 64
 LEAVE_S: Final = 1.0
+_UNREADABLE: Final = 5  # the position of that field in the response to a fetch
 
 
 class _JobIntake(CompetingIntake):
@@ -78,7 +79,7 @@ class _JobIntake(CompetingIntake):
         self._last_token = 0  # of the last fetch whose response was read
         # The jobs that were cancelled during the pending fetch, whose response may have them.
         self._cancelled_ids: list[int] | None = None
-        self._unreadable = UnreadableJobs(worker.queue)
+        self._unreadable = UnreadableJobs(self._requesting, worker.queue, worker.member)
         self.transactions = TransactionOutcomes()
 
     def next_nowait(self) -> Delivery | None:
@@ -182,13 +183,10 @@ class _JobIntake(CompetingIntake):
             await trio.sleep_until(self._unreadable.pause_until)
             return None
         self._cancelled_ids = []
-        return await super()._fetch()
-
-    def _on_unreadable(self, token: int, unreadable: Sequence[Any]) -> None:
-        delay_ms = self._unreadable.give_back(unreadable)
-        for job_id, _ in unreadable:
-            self._queue_settlement([job_id, token, "later", delay_ms])
-        self.expedite()
+        response = await super()._fetch()
+        if isinstance(response, list) and len(response) > _UNREADABLE:
+            await self._unreadable.give_back(response[0], response.pop())
+        return response
 
     async def _send(
         self, batch: list[QueuedVerdict[Waiter]], sent_at: float, *, is_certain: bool
