@@ -34,6 +34,7 @@ from pubsub.group_state import (
     inheritance,
     job_definitions,
     job_overlaps,
+    job_retention,
     job_tables,
     key_rates,
     leasing_groups,
@@ -87,6 +88,7 @@ SCHEMA: Final = (
     + rates.SCHEMA
     + job_definitions.SCHEMA
     + job_overlaps.SCHEMA
+    + job_retention.SCHEMA
     + failed_changes.SCHEMA
     + first_failures.SCHEMA
     + worker_losses.SCHEMA
@@ -110,6 +112,7 @@ _TABLES_BY_GROUP: Final = (
     *event_jobs.TABLES_BY_GROUP,
     *job_definitions.TABLES_BY_GROUP,
     *job_overlaps.TABLES_BY_GROUP,
+    *job_retention.TABLES_BY_GROUP,
     *failed_changes.TABLES_BY_GROUP,
     *first_failures.TABLES_BY_GROUP,
     *worker_losses.TABLES_BY_GROUP,

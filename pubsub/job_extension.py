@@ -58,6 +58,16 @@ class JobExtension:
         """Check whether an ended job holds its unique key beyond its window."""
         return False
 
+    def on_duplicate(self, job_id: int, headers: dict[str, str] | None) -> None:
+        """Note a submission with these headers that was dropped, because a job has its key."""
+
+    def details_bytes(self, job_id: int) -> int:
+        """Estimate what `on_trimmed` will free."""
+        return 0
+
+    def on_trimmed(self, job_id: int) -> None:
+        """Delete the details of a finished job."""
+
     def keeps_slot(self, job_id: int, limit_key: str) -> bool:
         """Check whether a started job counts toward its concurrency key while it is not running."""
         return False

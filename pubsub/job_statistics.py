@@ -40,6 +40,7 @@ class AttemptStatistics:
     runs: Durations = field(default_factory=Durations)
     failures: int = 0
     dead: int = 0
+    ignored_starts: int = 0
 
 
 @dataclass(slots=True)
@@ -85,6 +86,10 @@ class JobStatistics:
     def record_dead(self, queue: str, name: str) -> None:
         """Count a job that became a dead letter."""
         self._series_of(queue, name).dead += 1
+
+    def record_ignored_start(self, queue: str, name: str) -> None:
+        """Count a start that was dropped, because a run has its id."""
+        self._series_of(queue, name).ignored_starts += 1
 
     def history(self, queue: str, now_ms: int) -> list[Interval]:
         """Return a queue's intervals up to the current one, as far back as they are known."""

@@ -18,6 +18,8 @@ _VARIABLES: Final = {
     "strict": "TREMULA_STRICT",
     "retry_after_cleanup": "TREMULA_RETRY_AFTER_CLEANUP",
     "async_concurrency": "TREMULA_ASYNC_CONCURRENCY",
+    "keep_runs": "TREMULA_KEEP_RUNS",
+    "keep_jobs": "TREMULA_KEEP_JOBS",
 }
 
 
@@ -38,6 +40,8 @@ OPTIONS: Final = {
     "async_concurrency": Option(
         "as if sync", "100", "The limit on concurrent async jobs and runs of a queue."
     ),
+    "keep_runs": Option("1h or 1d", "30d", "How long a finished run and its id are kept."),
+    "keep_jobs": Option("1h", "1d", "How long a finished job is kept."),
 }
 
 

@@ -31,6 +31,7 @@ from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.events.topics import closest
 from tremula.jobs.definition import Policy
+from tremula.jobs.retention import with_keep
 from tremula.runtime.loading.registry import RegisteredFunction
 from tremula.runtime.loading.sources import ENTRY_POINT
 
@@ -156,12 +157,13 @@ def assemble(
     files: Sequence[HandlersFile] = (),
     problems: Sequence[LoadProblem] = (),
     limits: HookLimits = DEFAULT_LIMITS,
+    variables: Mapping[str, str] | None = None,
 ) -> Assembly:
     """Combine all sources. `problems` come from loading the directory and the Python code.
 
     If a `[[handlers]]` table names a function, only that table defines the handler. If two handlers
     have the same name, the first wins, in this order: the configuration file, the directory by file
-    name, then the code by module.
+    name, then the code by module. Raises ValueError if the project's `variables` are invalid.
     """
     found = [_with_path(config, problem) for problem in problems]
     candidates = [
@@ -202,18 +204,20 @@ def assemble(
         # The missing part may be in a source that failed to load, so report those as fatal too.
         unread = [replace(problem, required=True) for problem in found[: len(problems)]]
         found = [*unread, *found[len(problems) :]]
-    policies = {each.handler_id: Policy(*each.policy) for each in functions}
+    declared: dict[str | None, Policy] = {None: Policy()}
+    declared |= {each.handler_id: Policy(*each.policy) for each in functions}
+    policies = with_keep(declared, variables or {})
     handlers = tuple(_with_job_defaults(each.handler, policies) for each in candidates)
     return Assembly(handlers, tuple(found), schedules)
 
 
 def _with_job_defaults(
-    handler: HandlerDefinition, policies: Mapping[str, Policy]
+    handler: HandlerDefinition, policies: Mapping[str | None, Policy]
 ) -> HandlerDefinition:
-    function = _function_of(handler)
-    if function is None or handler.gets_events:
+    """A command, and a handler that runs its events as jobs, get the policy under None."""
+    if handler.queue is None:
         return handler
-    policy = policies[function]
+    policy = policies[None if handler.gets_events else _function_of(handler)]
     return replace(
         handler,
         job_defaults=policy.defaults,

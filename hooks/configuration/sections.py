@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, get_args
 
 from hooks.capture import PrefixRule
@@ -31,7 +32,7 @@ from tremula.events.catalogue import publish_problem
 from tremula.events.event import SYSTEM_TOPICS
 from tremula.events.topics import Pattern, compiled, is_reserved, split_patterns
 from tremula.limits.events import ASYNC_CONCURRENCY_MAX
-from tremula.runtime.project import SETTINGS, Isolation, Loop, Runtime
+from tremula.runtime.project import SETTINGS, Isolation, Loop, Runtime, validate
 from tremula.values.hazards import STRICT_VERSIONS
 
 SHELL_PROGRAM: Final = "sh"  # runs commands that have shell = true
@@ -191,6 +192,17 @@ class HooksConfig:
         None,
         "This node's limit on concurrent async jobs and runs of a queue. By default it is"
         " `TREMULA_ASYNC_CONCURRENCY`, or else only each handler's `concurrency` limits them.",
+    )
+    keep_runs: str | None = setting(
+        string.checked(partial(validate, "keep_runs")),
+        None,
+        "How long a finished run [is kept](retention.md) if its workflow sets no `keep`. By default"
+        " it is `TREMULA_KEEP_RUNS`, or else its queue's `keep`.",
+    )
+    keep_jobs: str | None = setting(
+        string.checked(partial(validate, "keep_jobs")),
+        None,
+        "The same for other jobs. By default it is `TREMULA_KEEP_JOBS`.",
     )
     required: bool = setting(
         boolean,

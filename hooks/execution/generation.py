@@ -222,7 +222,10 @@ class Generation:
             found = self.host.code.functions if self.host else source
             unread = [*self._directory.problems, *(self.host.code.problems if self.host else ())]
             tables, limits = self._directory.tables, self._env.limits
-            assembly = assemble(self.config, found, tables, unread, limits)
+            try:
+                assembly = assemble(self.config, found, tables, unread, limits, self._variables())
+            except ValueError as error:
+                raise HostNotStarted(str(error)) from None
             if fatal := assembly.fatal or self._new_problems(assembly.problems):
                 raise HooksRefused([as_problem(problem) for problem in fatal])
             handlers = self._with_async_limits(assembly.handlers)
@@ -233,18 +236,22 @@ class Generation:
         self._log_problems(handlers)
         return handlers
 
+    def _variables(self) -> Mapping[str, str]:
+        """Return the project's settings, which its modules may have set."""
+        if self.host is not None and self.host.code.template is not None:
+            return self.host.code.variables
+        return current_variables() | to_variables(self.config.declarations)
+
     def _with_async_limits(
         self, handlers: tuple[HandlerDefinition, ...]
     ) -> tuple[HandlerDefinition, ...]:
-        variables = current_variables() | to_variables(self.config.declarations)
         async_ids: set[str | None] = set()
         if self.host is not None and self.host.code.template is not None:
-            variables = self.host.code.variables
             async_ids = {name for _, name in self.host.code.template.async_routes}
         elif self._registry is not None:
             async_ids = {name for name, each in self._registry.functions.items() if is_async(each)}
         try:
-            return with_async_limits(handlers, async_ids, variables, self._env.limits)
+            return with_async_limits(handlers, async_ids, self._variables(), self._env.limits)
         except ValueError as error:
             raise HostNotStarted(str(error)) from None
 

@@ -20,6 +20,7 @@ import msgpack
 from pubsub.apply import Apply
 from pubsub.group_state import job_renames, job_schedules
 from tremula.jobs.defaults import DERIVES_KEY, UNIQUENESS
+from tremula.jobs.retention import KEEP
 from tremula.jobs.routes import Routes, is_pattern
 from tremula.jobs.states import HELD, READY, RUNNING, SCHEDULED
 from tremula.limits.events import JOB_CODE_VERSIONS_MAX
@@ -101,6 +102,14 @@ def find(connection: apsw.Connection, group_id: int, job_name: str) -> Definitio
 def defaults_of(connection: apsw.Connection, group_id: int, job_name: str) -> dict[str, Any]:
     definition = find(connection, group_id, job_name)
     return {} if definition is None else msgpack.unpackb(definition.options)
+
+
+def keeps_of(connection: apsw.Connection, group_id: int, job_name: str | None) -> list[int]:
+    """Return the `keep` of one function, or the different ones of a queue's, in milliseconds."""
+    found = [find(connection, group_id, job_name)] if job_name else []
+    definitions = found or list(of_queue(connection, group_id).values())
+    options = (msgpack.unpackb(each.options) for each in definitions if each)
+    return sorted({each[KEEP] for each in options if KEEP in each})
 
 
 def of_queue(connection: apsw.Connection, group_id: int) -> dict[str, Definition]:
@@ -224,6 +233,7 @@ def _late_options(old: Definition | None, new: Definition) -> dict[str, Any]:
     These are the options that `new` adds to `old`, and those whose backfill is still running.
     """
     skipped = {DERIVES_KEY, *UNIQUENESS}  # each submitter was told that its job is new
+    skipped.add(KEEP)  # it is looked up when a job ends
     if old is not None:
         skipped.update(msgpack.unpackb(old.options), TIMES)  # a deploy must not cancel a backlog
         if old.late_options is not None:

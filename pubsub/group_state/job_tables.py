@@ -44,6 +44,7 @@ from tremula.limits.events import (
 SLICED_BY_BYTES_SINCE: Final = 10
 LARGE_RESULTS_SINCE: Final = 13
 SUMMARIZED_FROM_BYTES: Final = 16 * 1024
+IS_TRIMMABLE: Final = "ended_ms NOT NULL AND due_ms NOT NULL AND size_bytes > 0"
 IS_SUSPENDED: Final = f"(state = {SCHEDULED} AND due_ms IS NULL AND held_by IS NULL)"
 # How the content of a job begins after its data was erased: the msgpack header of an array of five
 # items, an empty payload, and a special content type.
@@ -201,6 +202,11 @@ class JobRow(NamedTuple):
         """Whether it waits for other jobs or for a limit, and not for a time or a worker."""
         return self.state == HELD or self.held_by == holds.CONFLICT
 
+    @property
+    def is_trimmed(self) -> bool:
+        """Whether it has lost its details to a limit (pubsub/jobs/trimming.py)."""
+        return self.size_bytes == 0
+
     def describe(self, offset_ms: int) -> dict[str, Any]:
         """Return the fields for clients.
 
@@ -215,6 +221,8 @@ class JobRow(NamedTuple):
         ended = self.ended_ms is not None
         fields["due_ms"] = None if due_ms is None or ended else due_ms + offset_ms
         fields["forgotten_ms"] = due_ms + offset_ms if due_ms is not None and ended else None
+        if self.is_trimmed:
+            fields["is_trimmed"] = True
         if self.held_by == holds.CONFLICT:  # to clients, no due time means a suspended run
             fields.update(held_by=None, waits_for=holds.CONFLICT, due_ms=self.started_ms)
         return fields
@@ -399,6 +407,8 @@ def replace_content(
 ) -> None:
     """Store other content for a job, which then has no summary."""
     size_bytes = store_content(connection, job.id, content)
+    if job.is_trimmed:  # an erasure has replaced its content type
+        return
     connection.execute("DELETE FROM job_summaries WHERE id = ?", (job.id,))
     connection.execute("UPDATE jobs SET size_bytes = ? WHERE id = ?", (size_bytes, job.id))
     connection.execute(

@@ -40,12 +40,13 @@ from pubsub.group_state.conflict_queues import WHOLE_JOB, Member
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from pubsub.group_state.group_tables import DeadLetter
 from pubsub.group_state.job_errors import explain_loss, store_error
+from pubsub.group_state.job_retention import Retention
 from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.worker_limits import WorkerLimits
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, RUNNING, SCHEDULED, rank_of
 from tremula.jobs.validation import QUEUE_PREFIX
-from tremula.limits.events import INTEGER_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
+from tremula.limits.events import INTEGER_MAX, JOBS_SCANNED_MAX
 
 LOWEST_FIRST_EVERY: Final = 10
 """One in this many jobs is taken from the lowest priority that has any."""
@@ -521,25 +522,26 @@ class Queue(CompetingGroup):
             f" {conflict_queues.IS_MEMBER} FROM jobs WHERE id = ?",
             [(job_id,) for job_id in job_ids],
         ).fetchall()
-        due_ms = None
+        due_ms: dict[int, int] = {}
         if state != DEAD:  # a dead job is kept until an operator handles it
             self._ended += len(rows)
-            kept_ms = self.keep_ms if self._ended <= JOBS_FINISHED_MAX else 0
-            due_ms = self._apply.steady_ms + kept_ms
+            retention = Retention(self._apply, self.id, self.keep_ms, self._ended)
+            for job_id, name, _, _, _, unique_key, *_ in rows:
+                due_ms[job_id] = retention.deletion_ms(job_id, name, unique_key is not None)
             connection.execute(
                 "UPDATE job_queues SET ended = ended + ? WHERE group_id = ?", (len(rows), self.id)
             )
         connection.executemany(
             "UPDATE jobs SET state = ?, due_ms = ?, ended_ms = ?, held_by = NULL, leads = 0"
             " WHERE id = ?",
-            [(state, due_ms, now_ms, job_id) for job_id in job_ids],
+            [(state, due_ms.get(job_id), now_ms, job_id) for job_id in job_ids],
         )
         queue, topic = self.queue, _TOPICS[state]
         actor, _, _, _, traceparent = expand_meta(self._apply.meta)
         if self._apply.version < TRACED_SINCE:
             traceparent = None
         for *row, started_ms, is_debounced, has_conflicted in rows:
-            job_id, name, attempt, order_key, limit_key, unique_key, correlation, hops = row
+            job_id, name, attempt, order_key, limit_key, _, correlation, hops = row
             if state == COMPLETED:
                 self._apply.job_statistics.record_completion(queue, name, started_ms, now_ms)
             else:
@@ -557,22 +559,10 @@ class Queue(CompetingGroup):
                     contention.withdraw(self._apply, member)
             if is_debounced:
                 debounce_order.release_behind(self._apply, self.id, job_id)
-            if unique_key is not None and state != DEAD and self._ended <= JOBS_FINISHED_MAX:
-                self._keep_while_unique(job_id)
             may_be_from_schedule = hops == 1 and correlation.__class__ is str
             if may_be_from_schedule and state != CANCELLED:
                 self._apply.job_ended(self._apply, job_id, details[0] if details else None)
         self._apply.jobs.on_ended(queue, job_ids, state)
-
-    def _keep_while_unique(self, job_id: int) -> None:
-        """Keep an ended job until its `unique` window closes: its row is what holds the key."""
-        apply = self._apply
-        unique_ms = tables.summary_of(apply.connection, job_id).policy.get("unique_ms")
-        if unique_ms is not None:
-            apply.connection.execute(
-                "UPDATE jobs SET due_ms = max(due_ms, submitted_ms + ?) WHERE id = ?",
-                (unique_ms + apply.steady_ms - apply.wall_ms, job_id),
-            )
 
     def job(self, job_id: int) -> JobRow:
         job = tables.find(self._apply.connection, self.id, job_id)

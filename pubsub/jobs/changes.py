@@ -18,7 +18,7 @@ from pubsub.group_state.job_errors import append_to_log, store_error
 from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.queue import Queue
 from pubsub.job_extension import CancelRequest
-from pubsub.jobs import backfill, renaming
+from pubsub.jobs import backfill, renaming, trimming
 from pubsub.jobs.queues import unknown_queue
 from tremula.events.event import JOB_CANCELLING, expand_meta
 from tremula.events.topics import did_you_mean
@@ -53,6 +53,7 @@ def process_due(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
         + conflict_queues.process_due(apply, steady_ms)
         + backfill.advance(apply)
         + renaming.advance(apply, steady_ms)
+        + trimming.advance(apply, steady_ms)
     )
 
 
@@ -105,6 +106,7 @@ def next_due(connection: apsw.Connection) -> int | None:
         conflict_queues.next_due(connection),
         backfill.next_due(connection),
         renaming.next_due(connection),
+        trimming.next_due(connection),
     )
     return min((due_ms for due_ms in times if due_ms is not None), default=None)
 

@@ -1,10 +1,11 @@
 """Show a job, and list or count the jobs that match filters, in one queue or in all."""
 
 import json
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import apsw
 
+from pubsub.group_state import job_retention
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import COLUMNS, JobRow
 from pubsub.jobs.queues import unknown_queue
@@ -14,6 +15,8 @@ from tremula.jobs.states import COMPLETED, NAMES, dropped_result_note
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import JOBS_FOUND_MAX, READ_ROWS_MAX
 from tremula.values.rejection import Rejection
+
+_TRIMMED: Final = "but its result was deleted to save space. See `cluster retention jobs`"
 
 
 class Access(Protocol):
@@ -61,6 +64,10 @@ def outcome_of(
     _, job = found
     if job.ended_ms is None:
         return None
+    if job.is_trimmed and job.state == COMPLETED:
+        return Rejection(
+            "job_trimmed", f'job {job_id} of queue "{queue}" has completed, {_TRIMMED}'
+        )
     query = "SELECT result, log FROM job_notes WHERE id = ?"
     result, log = connection.execute(query, (job_id,)).get or (None, "")
     error = connection.execute(
@@ -199,7 +206,8 @@ def _job(connection: apsw.Connection, queue: str, job_id: int) -> tuple[str, Job
         return queue, job
     if _group_id(connection, queue) is None:
         return unknown_queue(connection, queue)
-    return Rejection("unknown_job", f'queue "{queue}" has no job {job_id}')
+    kept = job_retention.explain(connection, QUEUE_PREFIX + queue)
+    return Rejection("unknown_job", f'queue "{queue}" has no job {job_id}{kept}')
 
 
 def _group_id(connection: apsw.Connection, queue: str) -> int | None:

@@ -10,11 +10,12 @@ import apsw
 
 from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.group_state import backoff, group_settings
+from pubsub.group_state import backoff, group_settings, job_retention
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_settings import JOBS, Settings
 from tremula.events.topics import did_you_mean, validate_name
 from tremula.jobs.backoff import DEFAULT_DELAYS_MS, JOB_RETRIES
+from tremula.jobs.retention import QUEUE_KEEP_MS
 from tremula.jobs.states import NAMES, RUNNING
 from tremula.jobs.validation import QUEUE_PREFIX, queue_options_at, validate_options
 from tremula.limits.events import (
@@ -27,7 +28,6 @@ from tremula.limits.events import (
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
 
-KEEP_MS: Final = 3_600_000
 LOSSES_MAX: Final = 3  # Sidekiq gives up after three, Kafka's share groups after five
 _SETTINGS: Final = Settings(
     JOBS, protected=False, max_deliveries=JOB_RETRIES.max_attempts, backoff_ms=DEFAULT_DELAYS_MS,
@@ -69,7 +69,8 @@ def open_queue(apply: Apply, queue: Any) -> int | Rejection:
     row = tables.load_group(apply.connection, group)
     assert row is not None, "just written"
     apply.connection.execute(
-        "INSERT INTO job_queues VALUES(?, 0, 0, 0, 0, ?, ?, 1, 0, 0)", (row.id, KEEP_MS, LOSSES_MAX)
+        "INSERT INTO job_queues VALUES(?, 0, 0, 0, 0, ?, ?, 1, 0, 0)",
+        (row.id, QUEUE_KEEP_MS, LOSSES_MAX),
     )
     backoff.define(apply, row.id, {"backoff_ms": None})
     return row.id
@@ -89,7 +90,7 @@ def define(apply: Apply, queue: Any, options: Any = None) -> bool | Rejection:
     if not options:
         return True
     settings = group_settings.load(apply.connection, group_id)
-    defaults = {"keep_ms": KEEP_MS, "losses_max": LOSSES_MAX, "rate_jobs": 1, "rate_ms": 0}
+    defaults = {"keep_ms": QUEUE_KEEP_MS, "losses_max": LOSSES_MAX, "rate_jobs": 1, "rate_ms": 0}
     for name, value in options.items():
         if name in _GROUP_OPTIONS:
             shared = _GROUP_OPTIONS[name]
@@ -164,6 +165,12 @@ def is_full(
     jobs, size = connection.execute(
         "SELECT jobs, bytes FROM job_queues WHERE group_id = ?", (group_id,)
     ).get
+    if jobs + more_jobs <= JOBS_MAX and size + more_bytes <= JOBS_BYTES_MAX:
+        return False
+    # What the budget covers must not keep new jobs out.
+    jobs -= job_retention.count_trimmed(connection, group_id)
+    budget = job_retention.load_budget(connection)
+    size -= min(budget.details_bytes, budget.bytes_max)
     return bool(jobs + more_jobs > JOBS_MAX or size + more_bytes > JOBS_BYTES_MAX)
 
 

@@ -16,6 +16,7 @@ from pubsub.group_state import (
     group_tables,
     job_definitions,
     job_renames,
+    job_retention,
     leasing_groups,
     rates,
 )
@@ -144,6 +145,8 @@ def _submit(
     if known is not None and if_exists is not None:
         if if_exists in (REPLACE, CANCEL) and _is_too_full_to_replace(apply, group_id, payload):
             return _reject_full(queue)
+        if if_exists == RETURN:
+            apply.jobs.on_duplicate(known.id, headers)
         result = _resolve_duplicate(apply, group_id, known, delay_ms, if_exists)
         if result is not None:
             return result
@@ -267,13 +270,15 @@ def _find_duplicate(
         (group_id, unique_key, apply.wall_ms - unique_ms),
     ).fetchone()
     if row is not None:
-        return JobRow(*row)
+        return None if job_retention.has_freed_id(apply, row[0]) else JobRow(*row)
     row = apply.connection.execute(
         f"SELECT {tables.COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ?"
         " ORDER BY ended_ms DESC, id DESC LIMIT 1",
         (group_id, unique_key),
     ).fetchone()
-    return JobRow(*row) if row is not None and apply.jobs.keeps_unique_key(row[0]) else None
+    if row is None or not apply.jobs.keeps_unique_key(row[0]):
+        return None
+    return None if job_retention.has_freed_id(apply, row[0]) else JobRow(*row)
 
 
 def _find_by_bytes(

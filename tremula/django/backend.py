@@ -292,6 +292,8 @@ class TremulaBackend(BaseTaskBackend):
             if error.code not in ("unknown_queue", "unknown_job"):
                 raise
             return None
+        if job.get("is_trimmed"):
+            return None
         result = self._decode(queue, job["id"], job["name"], job["payload"])
         if isinstance(key_or_id, int) and "-" in result.id.rpartition(":")[2]:
             results.set_id(result, f"{queue}:{key_or_id}")  # as a duplicate's caller knows it

@@ -15,11 +15,12 @@ from itertools import accumulate
 from typing import Any, Final
 
 from tremula.jobs import unique_keys
-from tremula.jobs.validation import JOB_OPTIONS, RESCHEDULE, validate_options
+from tremula.jobs.retention import KEEP, KEEP_SINCE
+from tremula.jobs.validation import JOB_OPTIONS, QUEUE_OPTIONS, RESCHEDULE, validate_options
 from tremula.limits.events import UNIQUE_JSON_BYTES_MAX, UNIQUE_JSON_DEPTH_MAX
 
 DERIVES_KEY: Final = "unique"
-"""The one default that is no option: derive `unique_key` from the name and the payload."""
+"""A default that is no option, like KEEP: derive `unique_key` from the name and the payload."""
 UNIQUENESS: Final = ("unique_key", "debounce_ms", "debounce_max_ms", "unique_ms", "if_exists")
 _ORDER: Final = tuple(dict.fromkeys([*UNIQUENESS, *JOB_OPTIONS]))
 """Each option comes after those that it requires."""
@@ -29,12 +30,16 @@ _REPLACED_WITH: Final = {"backoff_max_ms": "backoff_ms", "debounce_max_ms": "deb
 _STRINGS_AND_SCALARS: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|[^][{}"]+', re.DOTALL)
 
 
-def validate_defaults(defaults: object) -> str | None:
+def validate_defaults(defaults: object, version: int) -> str | None:
     """Return why defaults are invalid, or None. A submission may add what one of them requires."""
     if not isinstance(defaults, dict):
         return "the options must be a map"
     for name, value in defaults.items():
         if name == DERIVES_KEY and value is True:
+            continue
+        if name == KEEP and version >= KEEP_SINCE:
+            if not QUEUE_OPTIONS[KEEP].is_valid(value):
+                return f"{name}: expected {QUEUE_OPTIONS[KEEP].expected}"
             continue
         if name not in JOB_OPTIONS:
             return f'there is no option "{name}"'
@@ -50,7 +55,7 @@ def with_defaults(
 ) -> dict[str, Any]:
     """Add each default that the submission neither names nor conflicts with. Hot path."""
     options = dict(given)
-    if defaults.keys() <= given.keys():
+    if defaults.keys() - given.keys() <= {KEEP}:
         return options
     if "unique_key" not in given and "unique_key" not in defaults:
         _derive_key(options, defaults, name, payload)

@@ -41,6 +41,8 @@ class Policy(NamedTuple):
     schedules: str = NO_SCHEDULES  # JSON too; see `encode_schedules`
     former_address: tuple[str, str] | None = None  # the queue and the name in `renamed_from`
     overlap: bool = False  # a job may run again without waiting for a silent worker's lease
+    keep_ms: int | None = None  # for finished jobs; see `with_keep`
+    is_workflow: bool = False
 
 
 @dataclass(frozen=True)
@@ -108,6 +110,7 @@ class JobDefinition:
     schedule: Schedules | None = None
     former_address: tuple[str, str] | None = None  # see `Policy`
     overlap: bool = False  # likewise
+    keep_ms: int | None = None
     overridden: str | None = None  # the decorator's `defaults`, after `using`
 
     @property
@@ -162,6 +165,8 @@ class JobDefinition:
             schedules=schedules,
             former_address=self.former_address,
             overlap=self.overlap,
+            keep_ms=self.keep_ms,
+            is_workflow=hasattr(self.function, WORKFLOW),
         )
 
     def _payload_of(self, schedule: Schedule) -> object:

@@ -118,9 +118,11 @@ LOOKUP_BATCHES_MAX: Final = 1_024  # a small batch takes several times its size 
 EVENT_SUMMARIES_MAX: Final = 16_384  # events whose topic and key are cached for fetches: 3 MiB
 
 # Jobs. An unread queue must not fill the disk, and no single apply may take long.
-JOBS_MAX: Final = 5_000_000  # per queue, including finished jobs that are still kept
+JOBS_MAX: Final = 5_000_000  # per queue, including finished jobs that are not trimmed
 JOBS_BYTES_MAX: Final = 4 * 1024 * 1024 * 1024  # of their contents
-JOBS_FINISHED_MAX: Final = 1_000_000  # finished jobs per queue; any more are deleted immediately
+JOBS_FINISHED_MAX: Final = 1_000_000  # finished jobs with details, per queue; the oldest go first
+JOBS_KEPT_BYTES: Final = 1024 * 1024 * 1024  # the default budget for what functions `keep`
+JOBS_TRIMMED_MAX: Final = 250  # by one command, for each limit
 JOBS_SCANNED_MAX: Final = 2_000  # scanned by one claim, including held jobs
 JOBS_DUE_MAX: Final = 500  # made ready or deleted by one command
 JOBS_OVERDUE_MAX: Final = 100  # cancelled by one command for their `expires` or `deadline`

@@ -159,6 +159,17 @@ def job_give_back(queue: str, member: str, token: Count, ids: list[Count], delay
     Unlike the verdict `later`, this also returns their share of each `rate`."""
 
 
+@Request("job.set_budget", MUTATION, "pubsub.jobs.trimming:set_budget", "admin", BOUNDED, since=16)
+def job_set_budget(bytes_max: Count | None) -> Done:
+    """Set the budget for the finished jobs and runs that their functions `keep`. Nil restores the
+    default."""
+
+
+@Request("job.budget", READ, "cluster.features.jobs.queries:budget", "observe")
+def job_budget() -> t.JobBudget:
+    """Return the budget for finished jobs and runs, and how much of it is used."""
+
+
 @Request(
     "job.schedule_problems",
     READ,

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal, NamedTuple, get_args
 
 from tremula import defaults
+from tremula.jobs.retention import parse_keep
 from tremula.limits.events import ASYNC_CONCURRENCY_MAX
 from tremula.values import hazards
 
@@ -24,8 +25,10 @@ SETTINGS: Final[Mapping[str, Collection[str]]] = {
     "strict": ("true", "false", *hazards.STRICT_VERSIONS),
     "retry_after_cleanup": ("true", "false"),
     "async_concurrency": frozenset(map(str, range(1, ASYNC_CONCURRENCY_MAX + 1))),
+    "keep_runs": (),
+    "keep_jobs": (),
 }
-"""The values of each of these keys of `[hooks]`."""
+"""The values of each of these keys of `[hooks]`. Those without any are durations."""
 
 BY_FUNCTION: Final = "declared by the function"
 BY_PROJECT: Final = "declared by the project"
@@ -53,6 +56,12 @@ def validate(name: str, value: object) -> str | None:
     """Return why a value is invalid for one of SETTINGS, or None."""
     choices = SETTINGS[name]
     if value is None or value in choices:
+        return None
+    if not choices:
+        try:
+            parse_keep(str(value))
+        except ValueError:
+            return 'expected a duration such as "30d", of at most 366 days'
         return None
     if name == "async_concurrency":
         return f"expected a number from 1 to {ASYNC_CONCURRENCY_MAX}"

@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
@@ -29,6 +30,7 @@ from tremula.client.api.jobs.registration import Deployment
 from tremula.client.api.jobs.work.async_slots import AsyncLimit
 from tremula.client.api.jobs.work.worker import Work
 from tremula.errors import TremulaError
+from tremula.jobs.retention import with_keep
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.decisions import preloading
 from tremula.runtime.loading.plans import describe_plans
@@ -46,7 +48,7 @@ from tremula.worker.executor import ProcessExecutor, WorkerPool
 from tremula.worker.health import serve_health
 from tremula.worker.hook_versions import HookVersions
 from tremula.worker.log_thread import log_in_thread
-from tremula.worker.program import WorkerProgram
+from tremula.worker.program import CodeDetails, WorkerProgram
 from tremula.worker.restarts import JOBS, end_dead_workers, open_record
 from tremula.worker.source_watch import SourceWatch
 
@@ -99,13 +101,16 @@ async def _warn_of_slow_load(scope: trio.CancelScope) -> None:
 
 async def _reap_orphans() -> None:
     """Do the duty of a container's first process, which inherits the keepers of old templates."""
+    if sys.platform != "linux":
+        return
+    only_look = os.WEXITED | os.WNOHANG | os.WNOWAIT
     while True:
         await trio.sleep(WATCH_INTERVAL_S)
         with suppress(ChildProcessError):
-            while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            while ended := os.waitid(os.P_ALL, 0, only_look):  # noqa: ASYNC222 - it does not block
                 await trio.sleep(REAP_DELAY_S)
                 with suppress(ChildProcessError):
-                    os.waitpid(ended.si_pid, os.WNOHANG)
+                    os.waitpid(ended.si_pid, os.WNOHANG)  # noqa: ASYNC222 - likewise
 
 
 class _Supervisor:
@@ -292,7 +297,8 @@ class _Supervisor:
         if jobs_max := self._pool.async_concurrency:
             is_async = {name: route.is_async for name, route in routes.items()}
             async_limit = AsyncLimit(jobs_max, is_async)
-        worker.define(policies, self._deployment(template), async_limit)
+        variables = CodeDetails(*template.details).variables
+        worker.define(with_keep(policies, variables), self._deployment(template), async_limit)
 
     def _deployment(self, template: Template) -> Deployment:
         name = blake2b(repr(self._program.identity).encode(), digest_size=8).hexdigest()

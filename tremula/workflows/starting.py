@@ -18,6 +18,7 @@ from tremula.jobs.definition import definition_of
 from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import JobOptions
 from tremula.jobs.payloads import encode_payload
+from tremula.jobs.retention import RUN_WINDOW, with_window
 from tremula.values import hazards, typed_json
 from tremula.workflows.targets import (
     Definition,
@@ -30,7 +31,7 @@ from tremula.workflows.targets import (
     unique_key_of,
 )
 
-UNIQUE: Final = "1d"  # the default of the option `unique`, for a run with an id
+UNIQUE: Final = RUN_WINDOW
 _CHILD_KEYWORDS: Final = {"input", "id", "headers", *JobOptions.__annotations__}
 
 
@@ -129,9 +130,7 @@ def _submission(
         job = job.using(**options)
         options = job.options  # now with those of its decorator
     if run_id is not None:
-        options = {**options, "unique_key": unique_key_of(target, run_id)}
-        if "unique_ms" not in options:
-            options.setdefault("unique", UNIQUE)
+        options = with_window({**options, "unique_key": unique_key_of(target, run_id)})
     payload = _payload(target, inputs, arguments)
     queue, name = address_of(target)
     effect = submit(queue, name, payload, **options)

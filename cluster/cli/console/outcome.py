@@ -169,9 +169,7 @@ _REJECTION_HINTS = {
     "lock_limit_mismatch": "`cluster locks` shows the limit of each lock.",
     "unknown_lease": "`cluster lease list` shows all leases, and `lease grant` creates one.",
     "unknown_queue": "`cluster queue list` shows all queues.",
-    "unknown_job": (
-        "Finished jobs are kept for an hour, unless changed with `cluster queue set --keep`."
-    ),
+    "unknown_job": "`cluster job list` shows the jobs and runs that are kept.",
     "unknown_schedule": "`cluster schedule list` shows all schedules.",
     "unknown_token": "`cluster token list` shows all tokens.",
     "unknown_role": "`cluster role list` shows all roles.",

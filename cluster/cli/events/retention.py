@@ -1,4 +1,4 @@
-"""`cluster retention ...`: manage retention of the event log."""
+"""`cluster retention ...`: manage retention of the event log, and of finished jobs."""
 
 from __future__ import annotations
 
@@ -97,6 +97,30 @@ async def _cap(
     cli.out.print_result(sentence, {"max_events": max_events, "max_bytes": max_bytes})
 
 
+async def _jobs(
+    cli: Cli,
+    max_bytes: MaxBytes = None,
+    reset: Annotated[bool, typer.Option("--reset", help="Restore the default budget.")] = False,
+) -> None:
+    """Show or set the budget for the finished jobs and runs that their functions keep.
+
+    Beyond it, the oldest lose their details, and keep their id, outcome and times.
+    """
+    if reset and max_bytes is not None:
+        raise typer.BadParameter("specify either --max-bytes or --reset")
+    async with cli.client() as client:
+        if reset or max_bytes is not None:
+            await client.request("job.set_budget", [max_bytes])
+        found = await client.request("job.budget")
+    fields = {
+        "budget": show_size(found["bytes_max"]),
+        "ids": show_size(found["id_bytes"]),
+        "details": show_size(found["details_bytes"]),
+        "trimmed jobs": found["trimmed"],
+    }
+    cli.out.show(found, lambda: cli.out.print_fields(fields.items()))
+
+
 def _warn_of_removed_limits(
     cli: Cli, before: list[dict[str, Any]], pattern: str | None, bounds: list[int | None]
 ) -> None:
@@ -127,4 +151,5 @@ COMMANDS = {
     "retention set": _set,
     "retention delete": _delete,
     "retention cap": _cap,
+    "retention jobs": _jobs,
 }

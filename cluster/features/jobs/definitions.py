@@ -61,7 +61,7 @@ def define(
     where the worker declares the same options and no schedules, and so loses nothing.
     """
     connection = apply.connection
-    problem = _validate(functions) or _validate_program(program, queues)
+    problem = _validate(functions, apply.version) or _validate_program(program, queues)
     if problem := problem or _validate_renames(renames):
         return malformed(f"job.define: {problem}")
     found = queue_by_name(apply, queue)
@@ -204,7 +204,7 @@ def _conflicts(names: list[str], protected: dict[str, str]) -> dict[str, str]:
     return conflicts
 
 
-def _validate(functions: Any) -> str | None:
+def _validate(functions: Any, version: int) -> str | None:
     if not isinstance(functions, list | tuple) or len(functions) > JOB_DEFINITIONS_MAX:
         return f"expected a list of at most {JOB_DEFINITIONS_MAX} functions"
     for each in functions:
@@ -212,7 +212,7 @@ def _validate(functions: Any) -> str | None:
             return "a function is a map with name, options, concurrency and schedules"
         if problem := validate_pattern(each.get("name"), "name"):
             return problem
-        if problem := validate_defaults(each.get("options")) or _validate_schedules(each):
+        if problem := validate_defaults(each.get("options"), version) or _validate_schedules(each):
             return f"{each['name']}: {problem}"
         if each.get("concurrency") is not None and not is_count(each["concurrency"], 1):
             return f"{each['name']}: concurrency: expected a positive integer"

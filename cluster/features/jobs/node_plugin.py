@@ -9,6 +9,7 @@ worker.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 import apsw
@@ -20,13 +21,17 @@ from cluster.core.node.metrics.groups import label_at
 from cluster.core.node.node import Node
 from cluster.core.node.plugin import NodePlugin
 from cluster.core.node.timers import LeaderTimer
+from cluster.core.system.findings import Finding
 from cluster.features.jobs.node_worker import LocalRequests
 from cluster.features.jobs.permissions import RULES
+from pubsub.group_state import job_retention
 from pubsub.group_state import job_tables as tables
 from pubsub.job_statistics import BOUNDS_MS, AttemptStatistics, Durations
 from pubsub.jobs import changes, lost_workers, queues
 from tremula.client.api.jobs.consumer import Jobs
+from tremula.values.units import format_size
 
+_ID_SHARE_MAX: Final = 0.8  # of the budget
 _METRICS: Final = {
     "tremula_queue_jobs": Sampled(
         "Jobs by state: scheduled, ready, held, running or dead.",
@@ -53,6 +58,9 @@ _METRICS: Final = {
         "Attempts that failed or lost their worker.", ("queue", "name")
     ),
     "tremula_job_dead_total": Sampled("Jobs that became dead letters.", ("queue", "name")),
+    "tremula_run_ignored_starts_total": Sampled(
+        "Starts that were dropped, because a run has their id.", ("queue", "name")
+    ),
 }
 
 
@@ -87,11 +95,25 @@ def _publish_statistics(node: Node) -> None:
     sample("tremula_job_run_seconds", lambda series: _in_seconds(series.runs))
     sample("tremula_job_failures_total", lambda series: series.failures)
     sample("tremula_job_dead_total", lambda series: series.dead)
+    sample("tremula_run_ignored_starts_total", lambda series: series.ignored_starts)
 
 
 def _in_seconds(durations: Durations) -> Counts:
     bounds = [bound_ms / 1000 for bound_ms in BOUNDS_MS]
     return Counts(bounds, durations.counts, durations.total_ms / 1000)
+
+
+def _budget_findings(node: Node) -> Iterator[Finding]:
+    """Warn before the ids leave no room for details, and outgrow the budget."""
+    budget = job_retention.load_budget(node.machine.connection)
+    if budget.id_bytes > budget.bytes_max * _ID_SHARE_MAX:
+        text = (
+            f"the ids of finished jobs and runs take {format_size(budget.id_bytes)} of a budget of"
+            f" {format_size(budget.bytes_max)}. Little is left for their details, and reserved ids"
+            " are kept even beyond it"
+        )
+        remedy = "cluster retention jobs --max-bytes SIZE, or shorten the `keep` of busy functions"
+        yield Finding("job retention", "warning", text, remedy)
 
 
 def _install(node: Node) -> None:
@@ -103,6 +125,7 @@ def _install(node: Node) -> None:
         return Jobs(requests, queue, worker, concurrency=concurrency)
 
     _publish_statistics(node)
+    node.checks.append(partial(_budget_findings, node))
     node.hooks.open_jobs = open_jobs
 
 

@@ -15,7 +15,7 @@ from cluster.core.server.listings import page_size
 from cluster.features.jobs.permissions import JobAccess
 from cluster.features.stuck import pages
 from hooks.attempts.job_submission import EVENT_TYPE
-from pubsub.group_state import group_tables, job_definitions, job_tables
+from pubsub.group_state import group_tables, job_definitions, job_retention, job_tables
 from pubsub.job_statistics import INTERVAL_MS
 from pubsub.jobs import listing
 from pubsub.jobs import queues as job_queues
@@ -87,6 +87,13 @@ def _own_schedule_problems(connection: apsw.Connection, access: JobAccess | None
     return dict(islice(visible, JOB_SCHEDULES_MAX))
 
 
+def budget(context: ReadContext) -> object:
+    """`job.budget` -> a map."""
+    connection = context.machine.connection
+    trimmed = connection.execute("SELECT total(jobs) FROM job_trimmed_counts").get
+    return {**job_retention.load_budget(connection)._asdict(), "trimmed": int(trimmed)}
+
+
 def history(context: ReadContext, queue: str) -> object:
     """`queue.history` -> the attempts of the last hours."""
     machine = context.machine
@@ -129,7 +136,7 @@ def _payload_preview(
     connection: apsw.Connection, job: dict[str, Any], access: JobAccess | None
 ) -> str | None:
     """Return the start of a payload, unless it is large, binary, or an event with other grants."""
-    if job["size_bytes"] >= job_tables.SUMMARIZED_FROM_BYTES:
+    if not 0 < job["size_bytes"] < job_tables.SUMMARIZED_FROM_BYTES:
         return None
     if access is not None and not access.may_read_content(job["queue"], job["id"]):
         return None

@@ -40,10 +40,10 @@ REMEDIES: Final = {
     "events": "Keep fewer events, with `cluster retention set PATTERN --max-age AGE` or a lower "
     "`cluster retention cap --max-bytes SIZE`.",
     "delayed_events": "Cancel delayed events and timers, or make their payloads smaller.",
-    "jobs": "Keep finished jobs for a shorter time with `cluster queue set QUEUE --keep AGE`, and "
-    "run or cancel the others that `cluster queue list` shows.",
-    "workflows": "Keep finished runs for a shorter time with `cluster queue set QUEUE --keep AGE` "
-    "and the workflow's `unique`, and make the results of steps smaller.",
+    "jobs": "Keep fewer finished jobs with `cluster queue set QUEUE --keep AGE` or `cluster "
+    "retention jobs`, and run or cancel the others that `cluster queue list` shows.",
+    "workflows": "Keep fewer finished runs with `cluster queue set QUEUE --keep AGE`, `cluster "
+    "retention jobs` and the workflow's `unique`, and make the results of steps smaller.",
     "dead_letters": "Remove them with `cluster dlq redrive` or `cluster dlq purge`.",
     OTHER: "Remove the groups and webhooks that you no longer use, or lower idempotency_window.",
 }

@@ -149,7 +149,7 @@ def _retry_child(apply: ApplyContext, entry: EntryRow, job_id: int) -> None:
         return
     apply.execute("UPDATE workflow_children SET state = NULL, error = NULL WHERE id = ?", (job_id,))
     found = load_job(apply, job_id)
-    if found is None:
+    if found is None or found[1].is_trimmed:
         lifecycle.end_child(apply, job_id, CANCELLED)
         return
     queue, job = found
@@ -160,14 +160,14 @@ def _retry_child(apply: ApplyContext, entry: EntryRow, job_id: int) -> None:
 
 
 def _purge(apply: ApplyContext, run_id: int, below: int) -> int:
-    """Delete a few rows of a deleted run, or of the journal before a restart."""
+    """Delete a few rows of a deleted or trimmed run, or of the journal before a restart."""
     is_deleted = below == table.EVERYTHING
     cost = journal.cancel_waiting(apply, run_id) if is_deleted else 0
     if cost:
         table.add_task(apply.connection, Task.PURGE, run_id, below)  # after its children's tasks
         return cost
     for name, (order, size) in _PURGED.items():
-        if name == "workflow_signals" and not is_deleted:
+        if name == "workflow_signals" and below < table.ALL_DETAILS:
             return cost
         rows = apply.execute(
             f"SELECT rowid, {size} FROM {name} WHERE run = ? AND number < ?"
@@ -179,5 +179,6 @@ def _purge(apply: ApplyContext, run_id: int, below: int) -> int:
         if len(rows) == _PURGED_ROWS:
             table.add_task(apply.connection, Task.PURGE, run_id, below)
             return cost
-    apply.execute("DELETE FROM workflow_runs WHERE id = ?", (run_id,))
+    if is_deleted:
+        apply.execute("DELETE FROM workflow_runs WHERE id = ?", (run_id,))
     return cost

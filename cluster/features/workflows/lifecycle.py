@@ -20,12 +20,14 @@ from cluster.features.workflows import (
     operations,
     origins,
     orphans,
+    retention,
     retries,
     table,
 )
 from cluster.features.workflows.table import Task
 from pubsub.job_extension import CancelRequest, JobExtension
 from tremula.events.event import Event
+from tremula.jobs.options import EVENT_HEADER
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
 from tremula.limits.workflows import JOURNAL_BYTES_MAX
@@ -119,6 +121,19 @@ class Runs(JobExtension):
     def keeps_unique_key(self, job_id: int) -> bool:
         """Keep the id of an ended run reserved for as long as its job is stored."""
         return self.has_begun(job_id)
+
+    def on_duplicate(self, job_id: int, headers: dict[str, str] | None) -> None:
+        """Count an ignored start. One from an event may precede the run's first attempt."""
+        if EVENT_HEADER in (headers or ()) or self.has_begun(job_id):
+            retention.count_ignored_start(self._apply, job_id)
+
+    def details_bytes(self, job_id: int) -> int:
+        """Estimate the size of a run's journal."""
+        return retention.journal_bytes(self._apply.connection, job_id)
+
+    def on_trimmed(self, job_id: int) -> None:
+        """Delete the journal of a run."""
+        retention.trim(self._apply, job_id)
 
     def keeps_slot(self, job_id: int, limit_key: str) -> bool:
         """Check whether a started job counts toward its concurrency key while it is not running.

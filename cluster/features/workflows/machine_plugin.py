@@ -14,6 +14,7 @@ from cluster.features.workflows import (
     matching,
     origin_table,
     released_origins,
+    retention,
     signals,
     table,
 )
@@ -24,7 +25,7 @@ def _extend_jobs(apply: ApplyContext) -> None:
 
 
 PLUGIN: Final = MachinePlugin(
-    schemas=(table.SCHEMA, details.SCHEMA, cleanups.SCHEMA, origin_table.SCHEMA),
+    schemas=(table.SCHEMA, details.SCHEMA, cleanups.SCHEMA, origin_table.SCHEMA, retention.SCHEMA),
     owner_columns=(("workflow_waits", "payer"),),
     payer_columns=(("workflow_waits", "payer"),),
     on_open=(_extend_jobs, matching.load_index),

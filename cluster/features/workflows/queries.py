@@ -14,7 +14,7 @@ import apsw
 
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
-from cluster.features.workflows import cleanups, retries, table
+from cluster.features.workflows import cleanups, retention, retries, table
 from cluster.features.workflows.table import EntryRow
 from pubsub.group_state import deadlines
 from pubsub.group_state.job_tables import JobRow
@@ -86,6 +86,8 @@ def timeline(
         "retry_after_cleanup": rule.retry_after_cleanup,
         "waiting": [number for (number,) in waiting],
         "is_redacted": False,
+        "is_trimmed": job.is_trimmed,
+        **retention.ignored_starts(connection, job.id),
         "entries": entries,
         "more": bool(entries) and entries[-1]["number"] + 1 < run.next_number,
     }
@@ -111,9 +113,10 @@ def children(
 
 
 def _job(context: ReadContext, queue: str, run_id: int | str) -> tuple[str, JobRow]:
-    found = table.find_job(context.machine.connection, queue, run_id)
+    connection = context.machine.connection
+    found = table.find_job(connection, queue, run_id)
     if isinstance(found, Rejection):
-        raise Rejected.of(found)
+        raise Rejected.of(table.with_retention(connection, queue, run_id, found))
     return found
 
 

@@ -22,6 +22,7 @@ from pubsub.group_state.job_renames import Address
 from tremula.events import sources
 from tremula.events.event import Event, expand_meta
 from tremula.jobs import states
+from tremula.jobs.retention import KEEP_SINCE
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.workflows import SIGNAL_BYTES_MAX, SIGNALS_MAX
 from tremula.values.arguments import is_count, malformed
@@ -54,6 +55,8 @@ def signal(
         apply.connection, queue, run, by_generated_id=apply.version >= details.SINCE
     )
     if isinstance(found, Rejection):
+        if apply.version >= KEEP_SINCE:
+            found = table.with_retention(apply.connection, queue, run, found)
         return 0 if optional else found  # retention may have removed a run that has ended
     current_queue, job = found
     if current_queue != queue and not _was_in(apply, queue, Address(current_queue, job.name)):

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from pubsub.group_state import job_renames, job_tables
+from pubsub.group_state import job_renames, job_retention, job_tables
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.arguments import is_count
 from tremula.values.rejection import Rejection
@@ -59,6 +59,7 @@ class Task(IntEnum):
 
 
 EVERYTHING: Final = 2**62  # above the number of any entry
+ALL_DETAILS: Final = EVERYTHING - 1  # in a PURGE task: the same, but the run's own row stays
 SIGNAL_PATTERN: Final = ""  # of a wait for a signal
 ANY_KEY: Final = ""  # of a wait for events, whatever their key
 
@@ -346,6 +347,15 @@ def find_job(
     job = job_tables.find(connection, group_id, job_id)
     assert job is not None, "`locate` found the job"
     return current_queue, job
+
+
+def with_retention(
+    connection: apsw.Connection, queue: str, run: object, why: Rejection
+) -> Rejection:
+    """Add to the rejection of `find_job` for how long such runs are kept."""
+    name = run.partition("/")[0] if isinstance(run, str) else None
+    kept = job_retention.explain(connection, QUEUE_PREFIX + queue, name)
+    return Rejection(why.code, f"{why.detail}{kept}")
 
 
 def _find_by_key(

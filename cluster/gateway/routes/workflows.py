@@ -8,7 +8,7 @@ from cluster.gateway.protocol.bodies import JSON, dumps_field
 from cluster.gateway.requests.route_call import RouteCall, json_response
 from cluster.gateway.routes import definitions
 from tremula.events.event import Event
-from tremula.workflows.starting import UNIQUE
+from tremula.jobs.retention import with_window
 
 
 async def start(call: RouteCall) -> Response:
@@ -18,8 +18,7 @@ async def start(call: RouteCall) -> Response:
     fields |= {"payload": payload.decode(), "content_type": JSON}
     if (run_id := fields.pop("id", None)) is not None:
         fields["unique_key"] = f"{fields['name']}/{run_id}"
-        if "unique_ms" not in fields:
-            fields.setdefault("unique", UNIQUE)
+        fields |= with_window(fields)
     return await definitions.submit(call)
 
 

@@ -66,6 +66,7 @@ class JobDefaults(UntaggedJobOptions, total=False):
 
     tags: list[str]
     unique: Annotated[bool, Doc("Derive `unique_key` from the name and the payload.")]
+    keep_ms: Annotated[Count, Doc("How long it is kept, unless its queue has another `keep_ms`.")]
 
 
 @closed
@@ -142,12 +143,24 @@ class Job(TypedDict):
     ended_ms: Time | None
     due_ms: Time | None
     forgotten_ms: Annotated[int | None, Doc("When the finished job will be deleted.")]
+    is_trimmed: NotRequired[
+        Annotated[bool, Doc("True if it has lost its payload, result, errors and log to a limit.")]
+    ]
     payload_preview: NotRequired[
         Annotated[
             str | None,
             Doc("In a list: the first 200 characters. Null if binary, an event, or from 16 KiB."),
         ]
     ]
+
+
+class JobBudget(TypedDict):
+    """The estimated size of the finished jobs and runs that their functions `keep`."""
+
+    bytes_max: int
+    id_bytes: Annotated[int, Doc("Of the ids, outcomes and times, which trimming leaves.")]
+    details_bytes: int
+    trimmed: Annotated[int, Doc("How many of them have lost their details.")]
 
 
 class JobCount(TypedDict):

@@ -175,6 +175,9 @@ class Timeline(TypedDict):
     retry_after_cleanup: Annotated[bool, Doc("The rule that its first entry has recorded.")]
     waiting: Annotated[list[int], Doc("The numbers of all entries that are waiting.")]
     is_redacted: Annotated[bool, Doc("Whether the caller may not read the event behind the run.")]
+    is_trimmed: Annotated[bool, Doc("Whether it has lost its journal to a limit on retention.")]
+    ignored_starts: Annotated[int, Doc("How many further starts with its id were dropped.")]
+    last_ignored_ms: Time | None
     entries: list[JournalEntry]
     more: bool
 

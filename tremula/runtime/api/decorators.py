@@ -30,12 +30,13 @@ from tremula.jobs.definition import JobDefinition, parse_former_address
 from tremula.jobs.functions import DEFINITION, JobFunction
 from tremula.jobs.options import JobOptions, check_default_options
 from tremula.jobs.periodic import Schedules
+from tremula.jobs.retention import parse_keep
 from tremula.runtime.api.hook_options import HookKeywords, Scope
 from tremula.runtime.api.injected import parse_injected
 from tremula.runtime.api.marks import MARK, Mark, set_mark, with_attributes
 from tremula.runtime.project import Isolation, Loop, validate
 from tremula.runtime.tasks.callables import is_async, validate_callable
-from tremula.values.units import format_timedeltas
+from tremula.values.units import Duration, format_timedeltas
 
 LOOP: Final = "__tremula_loop__"
 ISOLATION: Final = "__tremula_isolation__"
@@ -116,6 +117,7 @@ class JobSettings(JobOptions, total=False):
     renamed_from: str | None  # "NAME" or "QUEUE/NAME": it takes over those jobs
     schedule: Schedules | None  # a cron expression, an interval, a `Schedule` or a list of those
     overlap: bool | None  # run its jobs again without waiting for the lease of a silent worker
+    keep: Duration | None  # how long its finished jobs are kept, such as "7d"
     loop: Loop | None  # "asyncio" or "trio", for an async function
     isolation: Isolation | None  # "process", "shared" or "none": whose globals it shares
     injected: Sequence[str] | None  # the parameters that other decorators supply
@@ -191,6 +193,7 @@ def job(
     retried = None if retry_on is None else exception_classes(retry_on)
     isolation = options.pop("isolation", None)
     injected = options.pop("injected", None)
+    keep_ms = None if "pattern" in options else parse_keep(options.pop("keep", None))
     defaults, for_handler = _split_options(options)
     overlap = _parse_overlap(options)
     # With a pattern it is a handler of events, whose position the option keeps.
@@ -217,6 +220,7 @@ def job(
             schedule=options.get("schedule"),
             former_address=parse_former_address(renamed_from, queue, str(names or own_name)),
             overlap=overlap,
+            keep_ms=keep_ms,
         )
         setattr(function, DEFINITION, definition)
         if not hasattr(type(function), "using"):

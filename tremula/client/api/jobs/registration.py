@@ -20,8 +20,9 @@ from tremula.client.api.jobs.function_limits import FunctionLimits
 from tremula.client.api.jobs.handle import log
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.call import is_permanent
-from tremula.errors import DiskFull, TremulaError
+from tremula.errors import DiskFull, Malformed, TremulaError
 from tremula.jobs.periodic import decode_schedules
+from tremula.jobs.retention import KEEP
 from tremula.lazy_imports import trio
 
 if TYPE_CHECKING:
@@ -57,6 +58,7 @@ class Registration:
         self._deployment: Deployment | None = None
         self._renames: dict[str, Any] = {}  # the former queues and names of functions
         self._rename_problem: str | None = None
+        self._lacks_keep = False  # the cluster has refused that option
         self._is_new_code = False  # the cluster has not accepted it yet
         self._schedule_problem: str | None = None
         self._due_at = inf
@@ -129,7 +131,8 @@ class Registration:
         self._is_new_code = self._declared is not declared
         if not refused:
             self._reported = None
-            return RETRY_S if self._schedule_problem or self._rename_problem else inf
+            is_partial = self._schedule_problem or self._rename_problem or self._lacks_keep
+            return RETRY_S if is_partial else inf
         owners = ", ".join(f'"{name}" belongs to {owner}' for name, owner in refused.items())
         self._report(
             f"{owners}. Use another name or that identity, or stop its workers and run"
@@ -157,7 +160,7 @@ class Registration:
         return refused
 
     async def _define(self, functions: list[dict[str, Any]]) -> dict[str, str]:
-        arguments: list[object] = [self._queue, self._member, functions]
+        arguments: list[Any] = [self._queue, self._member, functions]
         if self._deployment is not None:
             program, queues = self._deployment
             # An old worker that registers again must not supersede a newer one.
@@ -167,19 +170,41 @@ class Registration:
         # If one rename is refused, the links that the cluster has must stay.
         for renames in (self._renames, dict.fromkeys(self._renames)) if self._renames else ():
             try:
-                refused = await self._requesting.request("job.define", [*padded, renames])
+                refused = await self._request([*padded, renames])
                 break
             except TremulaError as error:
                 if error.code not in (*_REFUSES_SCHEDULES, *_TOO_OLD):
                     raise
                 problem = problem or str(error)
         else:
-            refused = await self._requesting.request("job.define", arguments)
+            refused = await self._request(arguments)
         if problem not in (None, self._rename_problem):
             text = "new renames have no effect in the queue %s until the cluster accepts them: %s"
             log.error(text, self._queue, problem)
         self._rename_problem = problem
         return dict(refused)
+
+    async def _request(self, arguments: list[Any]) -> Any:
+        """Send `job.define`, without `keep` if the cluster does not know that yet."""
+        queue, member, functions, *others = arguments
+        try:
+            refused = await self._requesting.request("job.define", arguments)
+        except Malformed:
+            without = [_without_keep(each) for each in functions]
+            if without == functions:
+                raise
+            refused = await self._requesting.request(
+                "job.define", [queue, member, without, *others]
+            )
+            if not self._lacks_keep:
+                log.warning(
+                    "finished jobs of the queue %s are kept only as in 0.8 for now: upgrade all"
+                    " members, and run `cluster upgrade confirm`", queue,
+                )  # fmt: skip
+            self._lacks_keep = True
+            return refused
+        self._lacks_keep = False
+        return refused
 
     async def _check_schedules(self) -> None:
         """Wait briefly for the leader's verdict. `cluster doctor` reports a later one."""
@@ -214,6 +239,11 @@ def _function(name: str, policy: Policy) -> dict[str, Any]:
     if schedules := decode_schedules(policy.schedules):
         function["schedules"] = [list(each) for each in schedules]
     return function
+
+
+def _without_keep(function: dict[str, Any]) -> dict[str, Any]:
+    options = {name: value for name, value in function["options"].items() if name != KEEP}
+    return {**function, "options": options}
 
 
 def _keeping_schedules(function: dict[str, Any]) -> dict[str, Any]:

@@ -10,8 +10,8 @@ from typing import Any, Final
 from tremula.client.api.jobs.handle import log
 from tremula.client.api.requesting import Requesting
 from tremula.errors import TremulaError
-from tremula.lazy_imports import trio
 from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.lazy_imports import trio
 from tremula.limits.events import GIVEN_BACK_MAX
 
 PAUSE_S: Final = 0.25  # in its fetching, so that it does not lease them again at once

@@ -46,6 +46,7 @@ from tremula.client.api.requesting import Requesting, in_ms
 from tremula.client.connection.call import HAS_WRITTEN
 from tremula.errors import TremulaError, unwrap_single
 from tremula.jobs.definition import JobDispatcher, Policy
+from tremula.jobs.retention import with_keep
 from tremula.jobs.states import NO_FUNCTION_NOTE, RESTART_NOTE, STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
@@ -343,10 +344,10 @@ async def work(
             client, queue, how.get("worker"), concurrency=concurrency, isolates_suspects=True
         )
         worker = Work(jobs, executor, grace_s=grace_s, drain_s=grace_s)
-        async_limit = None
-        if jobs_max := async_concurrency(concurrency, current_variables()):
+        async_limit, variables = None, current_variables()
+        if jobs_max := async_concurrency(concurrency, variables):
             async_limit = AsyncLimit(jobs_max, is_async or executor.is_async)
-        worker.define(policies or executor.policies, async_limit=async_limit)
+        worker.define(with_keep(policies or executor.policies, variables), async_limit=async_limit)
         tasks = [partial(start_runs, client, each) for each in starters_of(executor.functions)]
         is_simulated = client.settings is None
         runs_callbacks = how.get("callbacks", True) and not is_simulated

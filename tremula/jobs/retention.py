@@ -1,0 +1,68 @@
+"""For how long finished jobs and runs are kept: what their workers declare, and clients send."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from tremula import defaults
+from tremula.limits.events import JOB_KEEP_MS_MAX
+from tremula.values.units import Duration, format_duration, in_ms
+
+if TYPE_CHECKING:
+    from tremula.jobs.definition import Policy
+
+Key = TypeVar("Key")
+
+KEEP: Final = "keep_ms"
+"""Among the options of a definition. No submission has it, because the worker decides."""
+KEEP_SINCE: Final = 16  # entry version
+QUEUE_KEEP_MS: Final = 3_600_000  # a queue's default; any other value wins over its functions'
+RUN_WINDOW: Final = "1d"  # the default of the option `unique`, for a run with an id
+_RUN_WINDOW_MS: Final = 86_400_000
+WINDOW_HEADER: Final = "workflow-unique"
+"""Marks a run whose `unique` was chosen, but equals the default that every client sends."""
+
+
+def parse_keep(keep: Duration | None, name: str = "keep") -> int | None:
+    """Return a duration in milliseconds. Raises TypeError or ValueError."""
+    keep_ms = in_ms(name, keep, None)
+    if keep_ms is not None and not 0 <= keep_ms <= JOB_KEEP_MS_MAX:
+        raise ValueError(f"{name}: expected at most {format_duration(JOB_KEEP_MS_MAX)}")
+    return keep_ms
+
+
+def with_keep(policies: Mapping[Key, Policy], environment: Mapping[str, str]) -> dict[Key, Policy]:
+    """Add each function's own `keep`, or else the project's, to the options that it registers."""
+    return {name: _with_keep(policy, environment) for name, policy in policies.items()}
+
+
+def _with_keep(policy: Policy, environment: Mapping[str, str]) -> Policy:
+    keep_ms = policy.keep_ms
+    if keep_ms is None:
+        name = "keep_runs" if policy.is_workflow else "keep_jobs"
+        keep_ms = parse_keep(defaults.look_up(name, environment), name)
+    if keep_ms is None:
+        return policy
+    options = {**json.loads(policy.defaults), KEEP: keep_ms}
+    return policy._replace(defaults=json.dumps(options, sort_keys=True))
+
+
+def with_window(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete the options and `headers` of a run with an id."""
+    if not {"unique", "unique_ms"} & options.keys():
+        return {**options, "unique": RUN_WINDOW}
+    unique = options.get("unique")
+    window = None if isinstance(unique, bool) else unique
+    with suppress(ValueError):  # the submission reports it
+        if in_ms("unique", window, options.get("unique_ms")) == _RUN_WINDOW_MS:
+            headers = {**(options.get("headers") or {}), WINDOW_HEADER: RUN_WINDOW}
+            return {**options, "headers": headers}
+    return dict(options)
+
+
+def has_default_window(policy: Mapping[str, Any], headers: Mapping[str, str] | None) -> bool:
+    """Check whether a stored run has got its `unique` from `with_window`."""
+    return policy.get("unique_ms") == _RUN_WINDOW_MS and WINDOW_HEADER not in (headers or ())
