@@ -221,6 +221,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "workflow.interrupt": [*RUN, "interrupted", "step", 1, 1, CALL],
     "workflow.withdraw": [*RUN, "wait"],
     "workflow.rename": [*RUN, "wait", "renamed"],
+    "workflow.tag": [*RUN, ["pay_1"]],
     "workflow.note": [*RUN, [["step", 1]], [["step", "a warning"]], "1", HOUR_MS],
     "queue.remove": ["other"],
     "queue.show": ["mail"],

@@ -367,9 +367,9 @@ def hooks_map(handler: str | None = None, workflows: bool | None = None) -> t.Ap
     gets_caller=True,
 )
 def hooks_story(key: str, before: Count | None = None, limit: Limit | None = None) -> t.Story:
-    """Return a key's events before a revision, what hooks did with each, and its timers. Any grant
-    to read topics also allows it, and it omits what the caller may not read. An empty page
-    may not be the last."""
+    """Return a key's events before a revision, what hooks did with each, its timers, and the runs
+    and jobs that have it as an id, a key or a tag. Any grant to read topics or jobs also allows it,
+    and it omits what the caller may not read. An empty page may not be the last."""
 
 
 @Request(

@@ -290,6 +290,11 @@ def workflow_note(
     a deadline for a run that was started without one, and `swallowed_at` by an entry's number."""
 
 
+@_from_worker("workflow.tag", "tags:add", GROWS, since=16)
+def workflow_tag(group: str, run: Count, token: Count, tags: list[str]) -> Done:
+    """Add tags to a run's job: all of them, or none if it would have too many."""
+
+
 @Request(
     "workflow.due",
     INTERNAL,

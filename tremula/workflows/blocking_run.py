@@ -59,6 +59,10 @@ class BlockingRun:
         """See `Run.set_status`."""
         self._run.set_status(status)
 
+    def add_tags(self, *tags: str) -> None:
+        """See `Run.add_tags`."""
+        self._run.add_tags(*tags)
+
     # `_blocking` would keep only the first overload of the other methods.
 
     @overload

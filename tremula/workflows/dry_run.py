@@ -13,7 +13,7 @@ function.
 from __future__ import annotations
 
 import copy
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NoReturn
 
 from tremula.effects import Effect
@@ -58,6 +58,9 @@ class _DryRun(Execution):
             self.is_found = call.name in self._wanted
             self.attempt.stop(Snooze())
         return super().submit(call)
+
+    def add_tags(self, tags: Sequence[str]) -> None:
+        """Ignore them, because they may be made from placeholders."""
 
     async def _perform(self, call: JournaledCall) -> Any:
         self.attempt.check()

@@ -16,7 +16,7 @@ if the function has cancelled its task, as a timeout does.
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -99,6 +99,9 @@ class Execution:
         self.names.validate(name)
         call = deploys.PatchCall(self.journal, name, self._look_ahead)
         return PendingCondition(self._decide_patch(call), self._expect_await(call.name))
+
+    def add_tags(self, tags: Sequence[str]) -> None:
+        self.journal.tags.add(tags)
 
     def restart(self, submission: Effect) -> Pending[NoReturn]:
         self.names.validate("run.restart")

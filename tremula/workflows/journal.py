@@ -5,7 +5,7 @@ replays their outcomes. Besides entries, the worker reports:
 
 - *Receipts*: pairs of an entry's name and its position in the order in which the function got its
   outcomes. They travel with the next write.
-- *Notes*: the run's status, warnings and swallowed exceptions, which need their own request.
+- *Notes*: the run's status, tags, warnings and swallowed exceptions, which need their own requests.
 
 A cluster stores these only from entry version 12 of its Raft log (release 0.5). `has_details` says
 whether it does.
@@ -29,6 +29,7 @@ from tremula.values.encoding import shorten
 from tremula.workflows.attempt import RunAttempt, log
 from tremula.workflows.entries import RESTART_ENTRY, TIMER_PREFIX, WAITING, ReplayEntry
 from tremula.workflows.replay import JournalReplay
+from tremula.workflows.tags import RunTags
 from tremula.workflows.types import On
 
 _AFTER_ALL_ENTRIES: Final = 2**53
@@ -71,6 +72,7 @@ class Journal:
         self.retry_after_cleanup = True  # the run's rule; see cleanups.py
         self.needs_force = False  # an earlier attempt has stopped the run after its cleanup
         self.status: str | None = None  # as the function has last set it
+        self.tags = RunTags(attempt, is_supported=self.begun.has_cleanups)  # both since version 16
         self.receipts: list[tuple[str, int]] = []  # these go out with the next write
         self.swallowed: list[tuple[int, int]] = []  # marks, with the entries that follow them
         self._published_status: str | None = None
@@ -86,6 +88,7 @@ class Journal:
         while page["more"]:
             page = await self._read_page(after=page["entries"][-1]["number"])
         self._published_status = page.get("status")
+        self.tags.stored.update(page.get("tags", ()))
         self.has_deadline = page.get("deadline_ms") is not None
         self.retry_after_cleanup = page.get("retry_after_cleanup", True)
         self.needs_force = page.get("is_compensated", False)
@@ -197,14 +200,20 @@ class Journal:
     @property
     def has_notes(self) -> bool:
         """Whether there is more to report than the next write can carry."""
+        return bool(self.tags.unsent) or self._needs_note
+
+    @property
+    def _needs_note(self) -> bool:
         if not self.has_details:
             return False
         has_news = self._warnings or self.swallowed or self._new_status()
         return bool(has_news) or len(self.receipts) > RECEIPTS_MAX
 
     async def send_notes(self, *, with_receipts: bool = False) -> None:
-        """Record the status and warnings, and optionally receipts that no write will carry."""
-        while self.has_notes or (with_receipts and self.receipts):
+        """Record the notes, and optionally receipts that no write will carry."""
+        if self.tags.unsent:
+            await self.tags.send()
+        while self._needs_note or (with_receipts and self.receipts):
             status = self._new_status()
             warnings = self._warnings[:RECEIPTS_MAX]
             del self._warnings[:RECEIPTS_MAX]

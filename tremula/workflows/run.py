@@ -412,15 +412,28 @@ class Run:
     @_checked
     def set_status(self, status: object) -> None:
         """Publish a value for `handle.status()`, before the run's next step, wait or end."""
-        if CURRENT_STEP.get() is not None:  # a replay would not repeat it
-            raise TypeError("a step cannot use the run: move the call to the workflow function")
+        _refuse_in_step()
         self._journal.status = limited_json(typed_json.encode_as_own_type(status), STATUS_BYTES_MAX)
+
+    @_checked
+    def add_tags(self, *tags: str) -> None:
+        """Add tags by which searches find the run, before its next step, wait or end.
+
+        If the run would have more than 16, this adds none and logs a warning.
+        """
+        _refuse_in_step()
+        self._execution.add_tags(tags)
 
     @_checked
     def restart(self, input: object = None) -> Pending[NoReturn]:
         """Start over with a new input and an empty journal. The id and buffered signals stay."""
         payload = encode_input(self._definition, input)
         return self._execution.restart(submit(self._journal.attempt.queue, self._name, payload))
+
+
+def _refuse_in_step() -> None:
+    if CURRENT_STEP.get() is not None:  # a replay would not repeat the call
+        raise TypeError("a step cannot use the run: move the call to the workflow function")
 
 
 def _id_of(journal: Journal, name: str) -> Any:

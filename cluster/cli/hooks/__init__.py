@@ -295,7 +295,7 @@ COMMANDS = {
     "hook dismiss": Lazy("hooks.switches", "Clear the report that a hook needs a resync."),
     "hook settings": Lazy("hooks.switches", "Show or set which system events are published."),
     "hook map": Lazy("hooks.views", "Show what triggers each hook, and what it writes."),
-    "hook story": Lazy("hooks.views", "Show the events of a key, and what hooks did with them."),
+    "hook story": Lazy("hooks.views", "Show the events, runs and jobs of a key or an id."),
     "hook activity": Lazy("hooks.views", "Show the recent rate and latency of a handler."),
     "hook explain": Lazy("hooks.explain", "Show how each handler treats an event."),
     "hook test": Lazy("hooks.history", "Test a handler on past events."),

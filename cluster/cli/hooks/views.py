@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -18,6 +18,14 @@ from hooks.attempts.activity import INTERVAL_MS, merge_activity
 from tremula.events.calls import STUCK_TIMER_STATES
 
 Row = dict[str, Any]
+
+_LINE_CHARS: Final = 80
+_MATCHED: Final = {
+    "id": "job id",
+    "run_id": "id",
+    "unique_key": "unique key",
+    "concurrency_key": "concurrency key",
+}
 
 
 async def _map(
@@ -66,24 +74,34 @@ def _show_map(cli: Cli, found: Row) -> None:
 
 async def _story(
     cli: Cli,
-    key: Annotated[str, typer.Argument(help="The key of events and calls, or a stored key.")],
+    key: Annotated[
+        str,
+        typer.Argument(
+            help="The key of events and calls, a stored key, or the id, key or tag of a run or job."
+        ),
+    ],
     before: Annotated[
-        int | None, typer.Option(min=1, help="Show only the events before this revision.")
+        int | None, typer.Option(min=1, help="Show only the events and jobs before this revision.")
     ] = None,
     limit: MaxResults = 20,
 ) -> None:
-    """Show a key's newest events and calls in order, what hooks did with each, and its timers."""
+    """Show a key's newest events and calls, what hooks did with each, its timers, runs and jobs."""
     async with cli.client() as client:
         story = await client.hooks.story(key, before=before, limit=limit)
-        while story["before"] is not None and len(story["entries"]) < limit:
-            missing = limit - len(story["entries"])
-            older = await client.hooks.story(key, before=story["before"], limit=missing)
-            story["entries"] += older["entries"]
-            story["before"] = older["before"]
+        for items, cursor in (("entries", "before"), ("jobs", "jobs_before")):
+            while story.get(cursor) is not None and len(story[items]) < limit:
+                missing = limit - len(story[items])
+                older = await client.hooks.story(key, before=story[cursor], limit=missing)
+                story[items] += older.get(items, [])  # nodes of release 0.8 list no jobs
+                story[cursor] = older.get(cursor)
     cli.out.show(story, lambda: _show_story(cli, story))
+    if "jobs" not in story:
+        cli.out.note("this node is older than 0.9, and does not search runs and jobs")
+    elif story["jobs_before"] is not None:
+        cli.out.note(f"for older runs and jobs, add --before {story['jobs_before']}")
     if story["before"] is not None:
         cli.out.note(f"for older events, add --before {story['before']}")
-    elif not story["entries"]:
+    elif not story["entries"] and not story.get("jobs"):
         cli.out.note("the log has no events with this key that you may read")
 
 
@@ -100,8 +118,35 @@ def _show_story(cli: Cli, story: Row) -> None:
         if entry["more_writes"]:
             lines.append("  there may be more writes")
     lines += (_timer_line(timer, cli.out.is_interactive) for timer in story["timers"])
+    for job in reversed(story.get("jobs", [])):
+        lines += _job_lines(job)
     for line in lines:
         cli.out.line(escape_line(line))
+
+
+def _job_lines(job: Row) -> Iterator[str]:
+    is_run = job["kind"] == "run"
+    name = f"{job['name']}/{job['run_id']}" if job["run_id"] else f"{job['name']} {job['id']}"
+    state = "waiting" if job["is_waiting"] else job["state"]
+    if job["ended_ms"] is None:
+        yield f"{job['kind']} {name}: {state}, submitted at {show_time(job['submitted_ms'])}"
+    else:
+        yield f"{job['kind']} {name}: {state} at {show_time(job['ended_ms'])}"
+    yield from _tag_lines(job["tags"])
+    matched = ", ".join(_MATCHED.get(each, each) for each in job["matched"])
+    command = f"cluster {'workflow' if is_run else 'job'} show {job['queue']} {job['id']}"
+    yield f"  found by {matched}: {command}"
+
+
+def _tag_lines(tags: list[str]) -> list[str]:
+    """Fill lines with whole tags, so that each can be copied."""
+    lines: list[str] = []
+    for tag in tags:
+        if lines and len(f"{lines[-1]}, {tag}") <= _LINE_CHARS:
+            lines[-1] += f", {tag}"
+        else:
+            lines.append(f"  tags: {tag}")
+    return lines
 
 
 def _handling_lines(handling: Row) -> Iterator[str]:

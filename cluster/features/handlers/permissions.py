@@ -182,9 +182,9 @@ def _needs_for_own_replay(
 def _needs_as_reader(
     row: Request, args: Args, grants: Grants, connection: apsw.Connection
 ) -> list[Need] | None:
-    """Allow `hooks.story` for a reader of any topic. That request checks each event itself."""
+    """Allow `hooks.story` for a reader of any topic or queue. That request checks each item."""
     actions = {each.action for grant in grants for each in grant.all}
-    return [] if "topics.read" in actions else None
+    return [] if actions & {"topics.read", "jobs.read"} else None
 
 
 def _call(args: Args, connection: apsw.Connection) -> Needs:

@@ -7,9 +7,10 @@ from typing import Final
 from cluster.core.machine.plugins import MachinePlugin
 from cluster.features.jobs import operations
 from pubsub.group_state import job_tables as tables
-from pubsub.jobs import backfill
+from pubsub.jobs import backfill, lookup
 
 PLUGIN: Final = MachinePlugin(
+    schemas=(lookup.SCHEMA,),
     # Ending a job costs far more than its few bytes, so an entry ends only a few hundred.
     weights={
         "group.settle": lambda payload: 256 * payload.count(b"\xa3ack") * (b"job." in payload),

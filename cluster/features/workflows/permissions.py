@@ -99,7 +99,7 @@ def _without_outcome(entry: Row) -> Row:
 
 def _without_data(run: Row) -> Row:
     return {
-        **without(run, "unique_key", "run_id"),
+        **without(run, "unique_key", "run_id", "tags"),
         "entries": [_without_outcome(each) for each in run["entries"]],
         "status": run["status"] and REDACTED_JSON,
         "is_redacted": True,

@@ -14,7 +14,7 @@ import apsw
 
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
-from cluster.features.workflows import cleanups, retention, retries, table
+from cluster.features.workflows import cleanups, retention, retries, table, tags
 from cluster.features.workflows.table import EntryRow
 from pubsub.group_state import deadlines
 from pubsub.group_state.job_tables import JobRow
@@ -81,6 +81,7 @@ def timeline(
         "signals": dict(connection.execute(query, (job.id,))),
         "run_id": run_id_of(job.name, job.id, job.unique_key),
         "status": status,
+        "tags": tags.tags_of(connection, job.id),
         "deadline_ms": deadline_ms,
         "is_compensated": retries.needs_force(connection, run),
         "retry_after_cleanup": rule.retry_after_cleanup,

@@ -39,7 +39,7 @@ const MENU = {
     ["events", "Events", events, ["topics.read"]],
     ["groups", "Groups", groups, ["observe", "groups.read", "handlers.manage"]],
     ["keys", "Keys", keys, ["keys.read"]],
-    ["story", "Key story", story, ["topics.read", "keys.read"]],
+    ["story", "Key story", story, ["topics.read", "keys.read", "jobs.read"]],
     ["leases", "Leases", leases, ["leases.read"]],
   ],
   Access: [

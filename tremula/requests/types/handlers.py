@@ -13,7 +13,7 @@ from typing_extensions import TypedDict
 
 from tremula.requests.types.base import Count, Doc, Effect, More, Time, closed
 from tremula.requests.types.groups import DeadLetterSummary, Partition
-from tremula.requests.types.jobs import StuckReport
+from tremula.requests.types.jobs import State, StuckReport
 
 Configuration = Annotated[dict[str, Any], Doc("Configuration keys of a handler, with values.")]
 Source = Annotated[str, Doc("What wrote it: `hook:NAME`, `job:QUEUE/NAME` or `group:NAME`.")]
@@ -541,6 +541,22 @@ class StoryTimer(Timer):
     handler: str
 
 
+class StoryJob(TypedDict):
+    """A run or a job that has the story's key as an id, a key or a tag."""
+
+    queue: str
+    id: int
+    name: str
+    kind: Annotated[Literal["run", "job"], Doc("A run without an id is a `job` until it begins.")]
+    run_id: Annotated[str | None, Doc("Null for a job, and if it is redacted.")]
+    state: State
+    is_waiting: Annotated[bool, Doc("Whether it is a suspended run, whose job is `scheduled`.")]
+    submitted_ms: Time
+    ended_ms: Time | None
+    tags: list[str]
+    matched: list[Literal["id", "run_id", "unique_key", "key", "concurrency_key", "tag"]]
+
+
 class Story(TypedDict):
     """A page of the story of a key."""
 
@@ -548,3 +564,5 @@ class Story(TypedDict):
     entries: Annotated[list[StoryEntry], Doc("Newest first.")]
     before: Annotated[int | None, Doc("Pass it for older entries. Null at the end.")]
     timers: list[StoryTimer]
+    jobs: Annotated[list[StoryJob], Doc("Newest first. `before` and `limit` also apply to them.")]
+    jobs_before: Annotated[int | None, Doc("Pass it as `before` for older jobs. Null at the end.")]

@@ -81,7 +81,7 @@ class Begun(NamedTuple):
         bool, Doc("Whether every step that was started is recorded. Since entry version 15.")
     ] = False
     has_cleanups: Annotated[
-        bool, Doc("Whether `workflow.cleanup` is available. Since entry version 16.")
+        bool, Doc("Whether `workflow.cleanup` and `workflow.tag` exist. Since entry version 16.")
     ] = False
 
 
@@ -170,6 +170,7 @@ class Timeline(TypedDict):
     signals: Annotated[dict[str, int], Doc("The number of buffered signals of each name.")]
     run_id: Annotated[str, Doc("The id that it was started with, or `run-` and its job's id.")]
     status: Annotated[str | None, Doc("What the run has last published, as JSON.")]
+    tags: list[str]
     deadline_ms: Time | None
     is_compensated: Annotated[bool, Doc("Whether a retry of this dead run needs `force`.")]
     retry_after_cleanup: Annotated[bool, Doc("The rule that its first entry has recorded.")]

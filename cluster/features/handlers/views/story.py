@@ -7,7 +7,7 @@ done. The state `ended` means that the group has passed the event, but the hook 
 it.
 
 An *addressed* event, such as a call or a redelivery, goes to one group only. The `Viewer` hides
-what the caller may not read.
+what the caller may not read. story_jobs.py adds the key's runs and jobs.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from cluster.core.server.caller import Caller
 from cluster.core.server.context import ReadContext
 from cluster.core.server.event_store import with_index
 from cluster.features.handlers.call_outcomes import CallOutcomes
+from cluster.features.handlers.views import story_jobs
 from cluster.features.handlers.views.viewer import SUBMITTED, Viewer
 from cluster.features.stuck.timer_states import COLUMNS, TimerStates
 from hooks.configuration.definition import HandlerDefinition, handler_of
@@ -74,7 +75,8 @@ def read(
     state: apsw.Connection,
 ) -> Row:
     """Serve `hooks.story`, in a thread."""
-    viewer = Viewer(state, caller.authorizer.admitted.grants)
+    grants = caller.authorizer.admitted.grants
+    viewer = Viewer(state, grants)
     last = limits.INTEGER_MAX if before is None else before - 1
     size = min(limit or _ENTRIES_DEFAULT, limits.STORY_ENTRIES_MAX)
     entries, older = with_index(
@@ -88,7 +90,15 @@ def read(
             for handling in entry["handled"]:
                 outcomes.add_to(handling, entry["revision"], is_done=handling["state"] == "done")
     timers = _timers(state, TimerStates(context.node, state), viewer, key)
-    return {"key": key, "entries": entries, "before": older, "timers": timers}
+    jobs, jobs_before = story_jobs.page(state, grants, key, last, size)
+    return {
+        "key": key,
+        "entries": entries,
+        "before": older,
+        "timers": timers,
+        "jobs": jobs,
+        "jobs_before": jobs_before,
+    }
 
 
 class _Reader:

@@ -1,4 +1,4 @@
-// The story screen: the events and calls of one key, what its hooks wrote, and its timers.
+// The story screen: the runs, jobs, timers, events and calls of one key, and what its hooks wrote.
 
 import { get } from "../api.js";
 import { callBadge, callText, stageBadge } from "../attempts.js";
@@ -15,8 +15,11 @@ import { h } from "../dom.js";
 import { card, inline, remark, spacer, stack } from "../layout.js";
 import { eventLink, handlerLink, runLink, storyLink } from "../links.js";
 import { ago, command, formatTime } from "../text.js";
+import { screenUrl } from "../view.js";
 
 const POLL_MS = 3_000;
+const MATCHED = { id: "job id", run_id: "id" };
+const PROMPT = "Enter the key of an event or a call, a stored key, or a run's or job's id, key or tag.";
 
 export function story(view) {
   const state = { story: null, problem: null, draft: null };
@@ -37,8 +40,12 @@ export function story(view) {
         problem: state.problem,
         list: stack(
           parameterForm(view, state, field, h("button", {}, "Show")),
-          !key && card(emptyState("Enter the key of an event or a call, or a stored key.")),
-          state.story && [timerCard(state.story), eventCard(view, state.story)],
+          !key && card(emptyState(PROMPT)),
+          state.story && [
+            jobCard(view, state.story),
+            timerCard(state.story),
+            eventCard(view, state.story),
+          ],
         ),
       }),
     );
@@ -51,6 +58,43 @@ export function story(view) {
     refresh();
   });
   draw();
+}
+
+const pageLink = (view, text, before) =>
+  h("a", { class: "button", href: view.link({ before }) }, text);
+
+function jobLink(job) {
+  const { queue, name, id } = job;
+  if (job.kind === "run") return runLink(job);
+  return h("a", { href: screenUrl("jobs", { queue, job: id }) }, `${name} ${id}`);
+}
+
+/** A node of release 0.8 lists no jobs. */
+function jobCard(view, { jobs = [], jobs_before: before }) {
+  if (!jobs.length) return null;
+  const matched = (job) => job.matched.map((each) => MATCHED[each] ?? each.replace("_", " "));
+  return card(
+    inline(
+      h("h2", {}, "Runs and jobs, newest first"),
+      spacer(),
+      before && pageLink(view, "Older runs and jobs", before),
+    ),
+    table(
+      [
+        ["name", (job) => [h("span", { class: "quiet" }, `${job.kind} `), jobLink(job)], "breaks"],
+        ["run id", (job) => storyLink(job.run_id), "breaks"],
+        ["queue", (job) => job.queue, "breaks"],
+        ["state", (job) => badge(job.is_waiting ? "waiting" : job.state)],
+        ["submitted", (job) => formatTime(job.submitted_ms)],
+        ["ended", (job) => job.ended_ms && formatTime(job.ended_ms)],
+        ["tags", (job) => inline(job.tags.map(storyLink)), "breaks"],
+        ["found by", (job) => matched(job).join(", ")],
+      ],
+      jobs,
+      { key: (job) => job.id, label: "Runs and jobs" },
+    ),
+    before && remark(`Only the newest ${jobs.length} are shown.`),
+  );
 }
 
 function timerCard({ timers }) {
@@ -72,14 +116,12 @@ function timerCard({ timers }) {
 }
 
 function eventCard(view, { entries, before }) {
-  const pageLink = (text, cursor) =>
-    h("a", { class: "button", href: view.link({ before: cursor }) }, text);
   return card(
     inline(
       h("h2", {}, "Events and calls, oldest first"),
       spacer(),
-      before && pageLink("Older", before),
-      view.parameters.has("before") && pageLink("Newest", null),
+      before && pageLink(view, "Older", before),
+      view.parameters.has("before") && pageLink(view, "Newest", null),
     ),
     entries.length
       ? h("ol", { class: "timeline story" }, entries.toReversed().map(entryItem))

@@ -91,7 +91,7 @@ TASKS = {
     " group delete g",
     "jobs.submit:new": "job submit new send 1",
     "jobs.read:mail": "job list mail; job show mail {dead}; dlq list mail; dlq export mail;"
-    " dlq list mail --by-error; dlq show mail {dead}",
+    " dlq list mail --by-error; dlq show mail {dead}; hook story {dead}",
     "jobs.manage:other": "queue set other --lease 1m; queue pause other; queue resume other;"
     " job cancel other --all --yes; job retry other --all --yes; dlq redrive other --all;"
     " dlq purge other --all; queue definitions other --prune; queue remove other",

@@ -240,7 +240,8 @@ class Hooks:
     ) -> Details:
         """Return a key's events, newest first, what hooks did with each, and its timers.
 
-        For older events, pass the result's `before`, until that is None.
+        `jobs` has the runs and jobs that have the key as an id, a key or a tag. For older events,
+        pass the result's `before`, until that is None. For older jobs, pass its `jobs_before`.
         """
         return dict(await self._requesting.request("hooks.story", [key, before, limit], **wait))
 

@@ -149,6 +149,7 @@ async def test_views_show_only_what_the_grants_cover(teams: Teams) -> None:
     observer = await teams.connect(await teams.token("observer", "observe"))
     assert "shop/" not in repr(await observer.hooks.map())
     empty: dict[str, Any] = {"key": "k", "entries": [], "before": None, "timers": []}
+    empty |= {"jobs": [], "jobs_before": None}
     other = await teams.connect(await teams.token("other", "observe", "topics.read:other"))
     assert await other.hooks.story("k", limit=1) == empty
     clerk = await teams.connect(await teams.token("clerk", "observe", "topics.read:carts.add"))
