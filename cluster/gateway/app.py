@@ -23,7 +23,7 @@ from cluster.gateway.pipeline.idempotency import respond_once
 from cluster.gateway.pipeline.middleware import Middleware
 from cluster.gateway.pipeline.validation import RouteValidator
 from cluster.gateway.protocol import problems
-from cluster.gateway.protocol.headers import header
+from cluster.gateway.protocol.headers import forwarded_prefix, header
 from cluster.gateway.requests.arguments import arguments_of
 from cluster.gateway.requests.route_call import PREFIX, STREAM_PATH, RouteCall, json_response
 from cluster.gateway.routes.sockets import Socket
@@ -50,8 +50,9 @@ def make_app(service: Service, nodes: Nodes) -> Middleware:
         except TremulaError as error:  # before the handshake; later errors are sent as messages
             await websocket.send_denial_response(problems.error_response(error))
 
-    async def describe(_: Request) -> Response:
-        return json_response(await asyncio.to_thread(openapi.document))
+    async def describe(request: Request) -> Response:
+        document = await asyncio.to_thread(openapi.document)
+        return json_response({**document, "servers": [{"url": forwarded_prefix(request) + PREFIX}]})
 
     app = _Application(
         routes=[

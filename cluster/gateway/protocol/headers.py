@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 from urllib.parse import parse_qsl, unquote_to_bytes
 
@@ -79,3 +80,9 @@ def _join_repeated(pairs: list[tuple[bytes, bytes]], index: dict[bytes, bytes]) 
             index[name] = b", ".join(each)
         elif len(set(each)) > 1:
             raise Malformed(f"the header {name.decode().title()} has different values; send one")
+
+
+def forwarded_prefix(request: HTTPConnection) -> str:
+    """Return the path prefix that a proxy has removed, or "" unless it is a plain path."""
+    prefix = (header(request, b"x-forwarded-prefix") or "").rstrip("/")
+    return prefix if re.fullmatch(r"(/[\w~%-][\w.~%-]*)+", prefix, re.ASCII) else ""

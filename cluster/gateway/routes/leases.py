@@ -7,6 +7,7 @@ from typing import Any
 
 from starlette.responses import Response
 
+from cluster.gateway.protocol.headers import forwarded_prefix
 from cluster.gateway.requests.route_call import PREFIX, RouteCall, json_response
 from tremula.client.api.leases.lease import unknown_lease
 from tremula.client.api.leases.requests import ttl_of
@@ -18,7 +19,7 @@ async def grant(call: RouteCall) -> Response:
     """`POST /leases`: `{"ttl": "10s"}`."""
     ttl_ms = ttl_of(call.fields.get("ttl"), call.fields.get("ttl_ms"))
     name = format_lease_id(await call.client.leases.grant(ttl_ms=ttl_ms, id=call.fields.get("id")))
-    headers = {"Location": f"{PREFIX}/leases/{name}"}
+    headers = {"Location": f"{forwarded_prefix(call.request)}{PREFIX}/leases/{name}"}
     return json_response({"id": name, "ttl_ms": ttl_ms}, headers, HTTPStatus.CREATED)
 
 
