@@ -16,6 +16,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from cluster.core.system import manual
+from cluster.gateway.protocol.headers import forwarded_prefix
 from cluster.gateway.protocol.preconditions import conditional
 
 DASHBOARD_PATH: Final = "/ui/"
@@ -63,9 +64,10 @@ async def serve(request: Request) -> Response:
     return page.respond(request)
 
 
-async def redirect_to_dashboard(_: Request) -> Response:
-    """Redirect to the dashboard."""
-    return RedirectResponse(DASHBOARD_PATH)
+async def redirect_to_dashboard(request: Request) -> Response:
+    """`GET /` and `GET /ui`. The target is relative, in case a proxy does not report its prefix."""
+    prefix = forwarded_prefix(request)
+    return RedirectResponse(prefix + DASHBOARD_PATH if prefix else DASHBOARD_PATH.lstrip("/"))
 
 
 @cache

@@ -72,7 +72,8 @@ def page() -> bytes:
 <h1>HTTP API</h1>
 <section class="card">
 <p>To run the examples, set the address in your shell. Replace words in capitals, such as REVISION,
-with values from earlier responses.</p>
+with values from earlier responses. Behind a proxy, the address is that of this page without
+<code>/docs</code>.</p>
 <pre>api=http://127.0.0.1:7473{PREFIX}</pre>
 <p>Each request needs a token, unless the gateway is reachable only from its own machine and
 <a href="{at}docs/guides/access.md">access control</a> is off. With HTTPS and the cluster's own CA,

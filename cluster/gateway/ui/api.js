@@ -1,8 +1,9 @@
 // The client of the public HTTP API, which is the dashboard's only access to the cluster.
 
+import { PATH_PREFIX } from "./path_prefix.js";
 import { setToken, token } from "./token.js";
 
-export const BASE = "/api/v1";
+export const BASE = `${PATH_PREFIX}/api/v1`;
 const FORBIDDEN = 403;
 const NOT_FOUND = 404;
 const UNAUTHORIZED = 401;

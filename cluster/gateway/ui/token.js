@@ -1,7 +1,9 @@
 // The user's token. It is kept only in this tab's session storage, so it is cleared with the tab
-// and no other page can read it.
+// and no other site can read it.
 
-const STORAGE_KEY = "tremula.token";
+import { PATH_PREFIX } from "./path_prefix.js";
+
+const STORAGE_KEY = `tremula.token${PATH_PREFIX}`; // one host may serve several clusters
 let fallback = ""; // for a browser without storage
 
 /** Return the token, or an empty string. */

@@ -40,6 +40,17 @@ async def test_a_file_is_sent_once_and_then_only_when_it_changed() -> None:
         assert response.headers["content-security-policy"] == dashboard.CONTENT_SECURITY_POLICY
 
 
+@pytest.mark.parametrize(
+    ("prefix", "target"),
+    [(b"", "ui/"), (b"/a/b/", "/a/b/ui/"), (b"//example.com", "ui/"), (b"/a/..", "ui/")],
+)
+async def test_a_redirect_uses_only_a_plain_prefix(prefix: bytes, target: str) -> None:
+    """Otherwise it is relative, and so stays under a prefix that the proxy does not report."""
+    scope: dict[str, Any] = {"type": "http", "headers": [(b"x-forwarded-prefix", prefix)]}
+    response = await dashboard.redirect_to_dashboard(Request(scope))
+    assert response.headers["location"] == target
+
+
 @pytest.mark.parametrize("name", sorted(dashboard.pages()))
 def test_a_file_needs_nothing_from_outside(name: str) -> None:
     """Every file that it references is bundled, and it never builds DOM nodes from strings."""

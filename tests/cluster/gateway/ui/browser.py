@@ -50,6 +50,8 @@ class Page:
         """Script errors, console warnings and policy violations."""
         self.failed_requests: list[str] = []
         """Requests that failed."""
+        self.requested_urls: list[str] = []
+        """The URLs of all requests, redirects and WebSockets."""
 
     def open_tab(self) -> None:
         """Open the tab."""
@@ -74,7 +76,7 @@ class Page:
                 if "error" in received:
                     raise RuntimeError(f"{method}: {received['error']['message']}")
                 return received["result"]
-            self._record_errors(received)
+            self._record_event(received)
 
     def _next_message(self, deadline: float, method: str) -> dict[str, Any]:
         while b"\0" not in self._buffer:
@@ -88,8 +90,12 @@ class Page:
         found: dict[str, Any] = json.loads(line)
         return found
 
-    def _record_errors(self, received: dict[str, Any]) -> None:
+    def _record_event(self, received: dict[str, Any]) -> None:
         match received:
+            case {"method": "Network.requestWillBeSent", "params": {"request": {"url": url}}}:
+                self.requested_urls.append(url)
+            case {"method": "Network.webSocketCreated", "params": {"url": url}}:
+                self.requested_urls.append(url)
             case {"method": "Runtime.exceptionThrown", "params": {"exceptionDetails": details}}:
                 thrown = details.get("exception", {}).get("description")
                 self.console_errors.append(thrown or details["text"])
@@ -201,7 +207,7 @@ class Page:
 
 
 @contextmanager
-def running_browser(program: str, profile: Path) -> Iterator[Page]:
+def running_browser(program: str, profile: Path, *flags: str) -> Iterator[Page]:
     """Start a browser with an empty profile, and yield its tab."""
     for_browser, commands = _pipe()
     messages, by_browser = _pipe()
@@ -211,7 +217,7 @@ def running_browser(program: str, profile: Path) -> Iterator[Page]:
         os.dup2(by_browser, _WRITTEN_BY_BROWSER)
 
     root = ["--no-sandbox"] if os.geteuid() == 0 else []  # required when running as root
-    command = [program, *FLAGS, *root, f"--user-data-dir={profile}"]
+    command = [program, *FLAGS, *flags, *root, f"--user-data-dir={profile}"]
     process = subprocess.Popen(
         command, preexec_fn=arrange, close_fds=False, stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
