@@ -9,7 +9,7 @@ from pubsub.group_state import job_retention
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import COLUMNS, JobRow
 from pubsub.jobs.queues import unknown_queue
-from pubsub.jobs.search import SqlCondition, condition_of, register_functions
+from pubsub.jobs.search import IS_RUN, SqlCondition, condition_of, register_functions
 from pubsub.wall_clock import correction_at
 from tremula.jobs.states import COMPLETED, NAMES, dropped_result_note
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -39,9 +39,11 @@ def show(connection: apsw.Connection, queue: str, job_id: int) -> dict[str, Any]
     ).fetchone()
     progress, log, result = row or (None, "", None)
     tags = connection.execute("SELECT tag FROM job_tags WHERE id = ? ORDER BY tag", (job_id,))
+    is_run = connection.execute(f"SELECT {IS_RUN} FROM jobs WHERE id = ?", (job_id,)).get
     return {
         "queue": queue,
         **job.describe(correction_at(connection).offset_ms),
+        "is_run": bool(is_run),
         "tags": [tag for (tag,) in tags],
         "payload": content.payload,
         "content_type": content.content_type,
@@ -90,11 +92,15 @@ def listing(
     search = _prepare(connection, queue, filters, access)
     if isinstance(search, Rejection):
         return search
-    rows = search.page(f"group_id, {COLUMNS}", after, min(limit, READ_ROWS_MAX))
+    rows = search.page(f"group_id, {IS_RUN}, {COLUMNS}", after, min(limit, READ_ROWS_MAX))
     offset_ms = correction_at(connection).offset_ms
     return [
-        {"queue": search.queues[group_id], **JobRow(*row).describe(offset_ms)}
-        for group_id, *row in rows
+        {
+            "queue": search.queues[group_id],
+            **JobRow(*row).describe(offset_ms),
+            "is_run": bool(is_run),
+        }
+        for group_id, is_run, *row in rows
     ]
 
 

@@ -16,12 +16,20 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from pubsub.group_state.job_tables import IS_SUSPENDED
 from tremula.events.topics import did_you_mean
-from tremula.jobs.states import NAMES
+from tremula.jobs.states import NAMES, SCHEDULED
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 SHORT_TEXT_BYTES: Final = 256
+WAITING: Final = "waiting"  # as a filter, the scheduled jobs that are suspended runs
+IS_RUN: Final = (
+    "(EXISTS(SELECT 1 FROM workflow_runs WHERE id = jobs.id) OR EXISTS(SELECT 1 FROM workflow_runs"
+    " WHERE handler > jobs.group_id || ' ' || jobs.name || ' '"
+    " AND handler < jobs.group_id || ' ' || jobs.name || '!'))"
+)
+"""Whether a job is a workflow run. One that has not begun is recognized by its queue and name."""
 
 
 def _contains(whole: str, part: str) -> str:
@@ -80,11 +88,7 @@ _FILTERS: Final = {  # the cheap ones first
     "unique_key": "unique_key = :unique_key",
     "tenant": "tenant = :tenant",
     "tag": "id IN (SELECT id FROM job_tags WHERE tag = :tag)",
-    # Workflow runs are recognized by name, since a run has no journal before its first step.
-    "runs": (
-        ":runs = ((group_id, name) IN (SELECT j.group_id, j.name"
-        " FROM workflow_runs AS r CROSS JOIN jobs AS j ON j.id = r.id))"
-    ),
+    "runs": f":runs = {IS_RUN}",
     "error": f"id IN (SELECT f.id FROM job_failures AS f WHERE {_contains('error', ':error')})",
     "search": _in_details(":search"),
     "text": " OR ".join(
@@ -108,7 +112,7 @@ _CONTENT_FILTERS: Final = {
     "text": "CAST(id AS TEXT) = :text OR instr(lower(name), lower(:text))",
 }
 """The filters that read fields which may be redacted, and their conditions for such a job."""
-_CHOICES: Final = {"state": NAMES, "order": ("oldest", "newest")}
+_CHOICES: Final = {"state": (*NAMES, WAITING), "order": ("oldest", "newest")}
 
 
 class SqlCondition(NamedTuple):
@@ -136,7 +140,10 @@ def condition_of(filters: dict[str, Any], *, is_restricted: bool) -> SqlConditio
         else:
             clauses.append(f"({clause})")
     values = dict(filters)
-    if "state" in filters:
+    if filters.get("state") == WAITING:
+        values["state"] = SCHEDULED
+        clauses.insert(0, IS_SUSPENDED)
+    elif "state" in filters:
         values["state"] = NAMES.index(filters["state"])
     if "text" in filters:
         values["all_bytes"] = bytes(range(256))

@@ -65,7 +65,7 @@ Wait = Annotated[
     ),
 ]
 _FILTERS = {
-    "state": f"Select jobs in this state: {', '.join(NAMES)}. A waiting run is scheduled.",
+    "state": f"Select jobs in this state: {', '.join(NAMES)}, or waiting (a part of scheduled).",
     "name": "Select jobs with this name.",
     "tag": "Select jobs with this tag.",
     "key": "Select jobs with this ordering key.",

@@ -131,7 +131,8 @@ def _timeline(run: Row, request: Redacting) -> Row | Forbidden:
 def _child(child: Row, request: Redacting) -> Row:
     if request.allows([Need("jobs.read", child["queue"])]):
         return child
-    return {**child, "queue": REDACTED, "name": REDACTED, "result": None, "error": REDACTED}
+    hidden = dict.fromkeys(("result", "submitted_ms", "started_ms", "ended_ms"))
+    return {**child, **hidden, "queue": REDACTED, "name": REDACTED, "error": REDACTED}
 
 
 def _children(children: list[Row], request: Redacting) -> list[Row]:

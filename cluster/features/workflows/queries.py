@@ -104,12 +104,12 @@ def children(
 ) -> object:
     """`workflow.children` -> maps, by id."""
     rows = context.machine.connection.execute(
-        "SELECT id, queue, name, result, error,"
-        " coalesce(state, (SELECT state FROM jobs WHERE id = c.id), ?) FROM workflow_children AS c"
+        "SELECT id, submitted_ms, started_ms, ended_ms, queue, c.name, result, error,"
+        " coalesce(c.state, j.state, ?) FROM workflow_children AS c LEFT JOIN jobs AS j USING(id)"
         " WHERE run = ? AND number = ? AND id > ? ORDER BY id LIMIT ?",
         (CANCELLED, _job(context, queue, run_id)[1].id, number, after or 0, page_size(limit)),
     )
-    fields = ("id", "queue", "name", "result", "error")
+    fields = ("id", "submitted_ms", "started_ms", "ended_ms", "queue", "name", "result", "error")
     return [dict(zip(fields, row, strict=False), state=NAMES[row[-1]]) for row in _page(rows)]
 
 

@@ -11,29 +11,37 @@ export const RETRY = {
   verb: "retry",
   resultField: "retried",
   states: ["dead"], // of the jobs that it takes from a search result
-  button: (total) => `Retry ${count(total, "dead job")} …`,
-  title: (total) => `Start ${count(total, "job")} now`,
-  label: "Start now",
-  description:
-    "Dead jobs restart with a full set of attempts, and workflows at the failed step. Scheduled jobs start early.",
-  report: (total) => `${count(total, "job")} may start now.`,
+  button: (total, noun) => `Retry ${count(total, `dead ${noun}`)} …`,
+  title: (total, noun) => `Start ${count(total, noun)} now`,
+  label: () => "Start now",
+  descriptions: {
+    job: "Dead jobs restart with a full set of attempts, and workflows at the failed step. Scheduled jobs start early.",
+    run: "Dead runs continue at the failed step, unless they have compensated. Scheduled runs start early.",
+  },
+  report: (total, noun) => `${count(total, noun)} may start now.`,
 };
 
 export const CANCEL = {
   verb: "cancel",
   resultField: "cancelled",
   states: [...WAITING_STATES, "running"],
-  button: (total) => `Cancel ${count(total, "unfinished job")} …`,
-  title: (total) => `Cancel ${count(total, "job")}`,
-  label: "Cancel the jobs",
-  description: "Waiting jobs will not start, and the workers of running jobs are asked to stop.",
+  button: (total, noun) => `Cancel ${count(total, `unfinished ${noun}`)} …`,
+  title: (total, noun) => `Cancel ${count(total, noun)}`,
+  label: (noun) => `Cancel the ${noun}s`,
+  descriptions: {
+    job: "Waiting jobs will not start, and the workers of running jobs are asked to stop.",
+    run: "Their children are cancelled, and their functions run once more to clean up.",
+  },
   danger: true,
-  report: (total) => `${count(total, "job")} cancelled.`,
+  report: (total, noun) => `${count(total, noun)} cancelled.`,
 };
 
-/** Confirm and make a change. `selection` are the arguments of the equivalent command. */
-export function changeJobs(change, idsByQueue, selection, onChange) {
-  const { verb, label, description, danger } = change;
+/**
+ * Confirm and make a change. `noun` is "job" or "run", and `selection` are the arguments of the
+ * equivalent command.
+ */
+export function changeJobs(change, noun, idsByQueue, selection, onChange) {
+  const { verb, label, descriptions, danger } = change;
   const batches = [];
   for (const [queue, ids] of idsByQueue) {
     for (let first = 0; first < ids.length; first += BATCH_MAX)
@@ -41,9 +49,9 @@ export function changeJobs(change, idsByQueue, selection, onChange) {
   }
   let changed = 0;
   openActionDialog({
-    title: change.title(batches.reduce((total, { ids }) => total + ids.length, 0)),
-    label,
-    description,
+    title: change.title(batches.reduce((total, { ids }) => total + ids.length, 0), noun),
+    label: label(noun),
+    description: descriptions[noun],
     danger,
     command: () =>
       [...idsByQueue.keys()].map((queue) => command("job", verb, queue, ...selection)).join("; "),
@@ -56,7 +64,7 @@ export function changeJobs(change, idsByQueue, selection, onChange) {
         batches.shift();
       }
       onChange();
-      return change.report(changed);
+      return change.report(changed, noun);
     },
   });
 }

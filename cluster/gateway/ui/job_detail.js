@@ -1,4 +1,4 @@
-// One job or workflow run, with its attempts.
+// The details of a job, and the parts that the page of a workflow run shares with them.
 
 import { openActionDialog } from "./actions.js";
 import { get, path, request } from "./api.js";
@@ -14,105 +14,141 @@ import {
 import { h } from "./dom.js";
 import { RETRY, WAITING_STATES, changeJobs } from "./job_changes.js";
 import { detailCard, inline } from "./layout.js";
+import { runUrl } from "./links.js";
 import { ago, command, duration, formatTime, number, prettyJson, stuckText } from "./text.js";
-import { NO_TIMELINE, fetchTimeline, jobLink, sendSignal, timeline } from "./timeline.js";
+import { screenUrl } from "./view.js";
 
 const NAMED_MAX = 10; // children in one message
 
-/** Fetch the job that the URL selects, and its timeline. */
-export async function fetchJob(parameters, options) {
+/**
+ * Fetch the job that the URL selects, with the first page of its journal, which names its parent.
+ * A run belongs to the screen "runs", and any other job to "jobs". If that is not this screen, go
+ * there and return nothing.
+ */
+export async function fetchJob(view, options) {
+  const { parameters } = view;
+  const { queue, job: id } = Object.fromEntries(parameters);
   const [job, run] = await Promise.all([
-    get(path`/queues/${parameters.get("queue")}/jobs/${parameters.get("job")}`, {}, options),
-    fetchTimeline(parameters, options),
+    get(path`/queues/${queue}/jobs/${id}`, {}, options),
+    get(path`/queues/${queue}/runs/${id}`, {}, options),
   ]);
-  return { job, run };
+  const screen = (job.is_run ?? run.entries.length > 0) ? "runs" : "jobs"; // 0.8 has no is_run
+  if (screen === view.name) return { job, run };
+  if (parameters === view.parameters && !view.signal.aborted)
+    location.replace(screenUrl(screen, { queue, job: id }));
+  return {};
 }
 
 /** A scheduled job without a start time is a suspended workflow run. */
 export const stateBadge = (state, due) =>
   state === "scheduled" && !due ? badge("waiting", "warning") : badge(state);
 
-/** The duration of the running or last attempt in ms, or null if the job waits or never ran. */
-export function runTime({ state, started_ms: started, ended_ms: ended }) {
-  const end = state === "running" ? Date.now() : ended;
-  return started && end ? Math.max(0, end - started) : null;
+/**
+ * The time in ms since a run was submitted, up to its end. For another job, the duration of the
+ * running or last attempt. Null if there is none.
+ */
+export function runTime(job) {
+  const { state, is_run: isRun, started_ms: started, ended_ms: ended } = job;
+  const end = ended ?? ((isRun || state === "running") && Date.now());
+  return started && end ? Math.max(0, end - (isRun ? job.submitted_ms : started)) : null;
 }
 
+const isDelayed = (job) => job.state === "scheduled" && Boolean(job.due_ms);
+
 export function jobDetail(view, { job, run }, onChange) {
-  const isRun = run.entries.length > 0;
-  const isDelayed = job.state === "scheduled" && !run.is_waiting;
-  const signals = Object.entries(run.signals).map(([name, total]) => `${name} (${total})`);
   const { queue, id } = job;
-  const needs = [`jobs.manage:${queue}`];
-  const payload = { value: job.payload, value_encoding: job.payload_encoding };
-  const isFinished = ["completed", "cancelled", "dead"].includes(job.state);
   return detailCard(
     { key: `job ${id}`, label: `Job ${id}` },
-    detailHeader(`${job.name} ${id}`, view.link({ ...NO_TIMELINE, queue: null, job: null })),
-    inline(
-      stateBadge(job.state, job.due_ms),
-      run.is_cancelling && badge("is being cancelled", "warning"),
-      job.progress !== null && h("span", { class: "quiet" }, `${job.progress} %`),
-    ),
-    job.stuck && h("p", { class: "caution" }, stuckText(job.stuck)),
-    job.progress !== null &&
-      h("progress", { max: 100, value: job.progress, "aria-label": "Progress" }),
+    detailHeader(`${job.name} ${id}`, view.link({ queue: null, job: null })),
+    inline(stateBadges(job, run)),
+    jobNotices(job, "job", "payload, result and logs"),
     definitionList([
       ["queue", queue],
-      ["attempt", !isRun && number(job.attempt)],
+      ["attempt", number(job.attempt)],
       ["submitted", formatTime(job.submitted_ms)],
-      ["starts", isDelayed && `${formatTime(job.due_ms)}, ${ago(job.due_ms)}`],
-      ["waits for", job.waits_for],
-      ["started", !isRun && job.started_ms && formatTime(job.started_ms)],
-      ["run time", !isRun && runTime(job) !== null && duration(runTime(job))],
-      ["priority", job.priority !== "normal" && job.priority],
-      ["tags", job.tags.join(", ")],
-      ["key", job.order_key],
-      ["tenant", job.tenant],
+      ["started", job.started_ms && formatTime(job.started_ms)],
+      ["run time", runTime(job) !== null && duration(runTime(job))],
       ["unique key", job.unique_key],
-      [
-        "parent",
-        run.parent && h("a", { href: jobLink(view, run.parent_queue, run.parent) }, run.parent),
-      ],
-      ["restarts", run.restarts > 0 && number(run.restarts)],
-      ["buffered signals", signals.join(", ")],
+      ...commonFields(job, run),
     ]),
-    inline(
-      (job.state === "dead" || isDelayed) &&
-        actionButton(
-          job.state === "dead" ? "Retry …" : "Start now …",
-          needs,
-          () => changeJobs(RETRY, new Map([[queue, [id]]]), [id], onChange),
-          "main",
-        ),
-      job.state === "dead" &&
-        run.entries.some(mayContinue) &&
-        actionButton("Cancel its children …", needs, () => cancelChildren(job, onChange), "danger"),
-      !isFinished && [
-        isRun && actionButton("Signal …", [`jobs.submit:${queue}`], () => sendSignal(run, onChange)),
-        actionButton("Cancel job …", needs, () => cancel(job, isRun, onChange), "danger"),
-      ],
-    ),
-    textSection("Payload", formatValue(payload, detectFormat(payload))),
-    job.result !== null && textSection("Result", prettyJson(job.result)),
-    isRun && timeline(view, run),
-    job.log && textSection(isFinished ? "Log of the last attempt" : "Log", job.log),
+    inline(retryButton(job, "job", onChange), cancelButton(job, "job", onChange)),
+    contentSections(job, "Payload"),
     failedAttempts(job.failures),
     commandLine(command("job", "show", queue, id)),
     h("a", { href: `#/events?event=${id}` }, "Trace"),
   );
 }
 
+export const stateBadges = (job, run) => [
+  stateBadge(job.state, job.due_ms),
+  run.is_cancelling && badge("is being cancelled", "warning"),
+  job.progress !== null && h("span", { class: "quiet" }, `${job.progress} %`),
+];
+
+/** `details` names what the job loses when it is trimmed. */
+export const jobNotices = (job, noun, details) => [
+  job.stuck && h("p", { class: "caution" }, stuckText(job.stuck)),
+  job.is_trimmed &&
+    h(
+      "p",
+      { class: "caution" },
+      `The ${details} of this ${noun} were deleted to keep finished work within the cluster's storage budget.`,
+    ),
+  job.progress !== null && h("progress", { max: 100, value: job.progress, "aria-label": "Progress" }),
+];
+
+export function commonFields(job, { parent, parent_queue: queue, signals }) {
+  const buffered = Object.entries(signals).map(([name, total]) => `${name} (${total})`);
+  return [
+    ["starts", isDelayed(job) && `${formatTime(job.due_ms)}, ${ago(job.due_ms)}`],
+    ["waits for", job.waits_for],
+    ["priority", job.priority !== "normal" && job.priority],
+    ["tags", job.tags.join(", ")],
+    ["key", job.order_key],
+    ["tenant", job.tenant],
+    ["parent", parent && h("a", { href: runUrl({ queue, id: parent }) }, parent)],
+    ["buffered signals", buffered.join(", ")],
+  ];
+}
+
+/** The payload, the result and the log. */
+export function contentSections(job, payloadTitle) {
+  if (job.is_trimmed) return null;
+  const payload = { value: job.payload, value_encoding: job.payload_encoding };
+  return [
+    textSection(payloadTitle, formatValue(payload, detectFormat(payload))),
+    job.result !== null && textSection("Result", prettyJson(job.result)),
+    job.log && textSection(job.ended_ms ? "Log of the last attempt" : "Log", job.log),
+  ];
+}
+
+const manageButton = ({ queue }, label, onclick, kind) =>
+  actionButton(label, [`jobs.manage:${queue}`], onclick, kind);
+
+export function retryButton(job, noun, onChange) {
+  if (job.state !== "dead" && !isDelayed(job)) return null;
+  const retry = () => changeJobs(RETRY, noun, new Map([[job.queue, [job.id]]]), [job.id], onChange);
+  return manageButton(job, job.state === "dead" ? "Retry …" : "Start now …", retry, "main");
+}
+
+export const cancelButton = (job, noun, onChange) =>
+  !job.ended_ms && manageButton(job, `Cancel ${noun} …`, () => cancel(job, noun, onChange), "danger");
+
+export const cancelChildrenButton = (job, run, onChange) =>
+  job.state === "dead" &&
+  run.entries.some(mayContinue) &&
+  manageButton(job, "Cancel its children …", () => cancelChildren(job, onChange), "danger");
+
 function textSection(title, text) {
   return [h("h3", {}, title), h("pre", { tabindex: 0 }, text || "(empty)")];
 }
 
-function cancel({ queue, id, name, state }, isRun, onChange) {
+function cancel({ queue, id, name, state }, noun, onChange) {
   openActionDialog({
     title: `Cancel ${name} ${id}`,
-    label: "Cancel the job",
+    label: `Cancel the ${noun}`,
     danger: true,
-    description: isRun
+    description: noun === "run"
       ? "Its children are cancelled, and its function runs once more to clean up."
       : WAITING_STATES.includes(state)
         ? "The job will not start."

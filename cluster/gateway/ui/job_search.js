@@ -12,7 +12,7 @@ import { PagedList } from "./lists.js";
 import { notify } from "./notices.js";
 import { command, count } from "./text.js";
 
-const STATES = ["running", "ready", "scheduled", "held", "dead", "completed", "cancelled"];
+const STATES = ["running", "waiting", "ready", "scheduled", "held", "dead", "completed", "cancelled"];
 const MINUTE_MS = 60_000;
 const REST_FACTOR = 20; // a search is repeated only after this multiple of its duration
 const REST_MS_MAX = 60_000;
@@ -126,7 +126,7 @@ export class JobSearch {
       { key: "filters", class: "filters", role: "search", onsubmit },
       field(`Search ${this.#noun}s`, "search", {
         type: "search",
-        placeholder: "Payload, id, name, key, tag or error",
+        placeholder: `${this.#onlyRuns ? "Input" : "Payload"}, id, name, key, tag or error`,
       }),
       field("Queue", "in", { placeholder: "All queues" }),
       field("Exact name", "name"),
@@ -141,19 +141,19 @@ export class JobSearch {
     if (problem) return errorAlert(problem);
     const filters = this.#filters;
     const { queue } = filters;
-    const label = `Jobs of ${queue ?? "all queues"}`;
+    const label = `${this.#onlyRuns ? "Runs" : "Jobs"} of ${queue ?? "all queues"}`;
     return [
       counts.length > 0 &&
         inline(
           h("span", { role: "status" }, `${count(sum(counts), this.#noun)}, newest first`),
           spacer(),
-          [RETRY, CANCEL].map((change) => bulkButton(change, filters, counts, onChange)),
+          [RETRY, CANCEL].map((change) => bulkButton(change, this.#noun, filters, counts, onChange)),
         ),
       page.rows.length
-        ? jobTable(this.#view, page.rows, { label, showsQueue: !queue })
+        ? jobTable(this.#view, page.rows, { label, noun: this.#noun, showsQueue: !queue })
         : emptyState(emptyText(this.#noun, filters)),
       this.#list.pageLinks(page),
-      commandLine(command("job", "list", ...(queue ? [queue] : []), ...flagsOf(filters))),
+      commandLine(command(this.#onlyRuns ? "workflow" : "job", "list", ...(queue ? [queue] : []), ...flagsOf(filters))),
     ];
   }
 }
@@ -166,7 +166,7 @@ function emptyText(noun, { state, name, text, from_ms: from, to_ms: to }) {
 }
 
 /** A button for the matches to which a change applies, in the queues that the user manages. */
-function bulkButton(change, filters, counts, onChange) {
+function bulkButton(change, noun, filters, counts, onChange) {
   const need = ({ queue }) => `jobs.manage:${queue}`;
   const eligible = counts.filter(({ state }) => change.states.includes(state));
   if (!eligible.length) return null;
@@ -178,7 +178,7 @@ function bulkButton(change, filters, counts, onChange) {
       const state = change.states.length === 1 ? change.states[0] : filters.state;
       const flags = flagsOf({ ...filters, state });
       const idsByQueue = await fetchIds(filters, chosen);
-      changeJobs(change, idsByQueue, flags.length ? flags : ["--all"], onChange);
+      changeJobs(change, noun, idsByQueue, flags.length ? flags : ["--all"], onChange);
     } catch (problem) {
       notify(problem.message, "bad");
     } finally {
@@ -186,14 +186,15 @@ function bulkButton(change, filters, counts, onChange) {
     }
   };
   const kind = change.danger && "danger";
-  return actionButton(change.button(sum(chosen)), chosen.map(need), onclick, kind);
+  return actionButton(change.button(sum(chosen), noun), chosen.map(need), onclick, kind);
 }
 
 /** Fetch the ids before the confirmation, so that jobs which match later are left alone. */
 async function fetchIds(filters, counts) {
   const idsByQueue = new Map();
   for (const { queue, state } of counts) {
-    const query = { ...filters, queue: undefined, state };
+    // Waiting runs are counted as scheduled, which would select more.
+    const query = { ...filters, queue: undefined, state: filters.state ?? state };
     const ids = await getAll(path`/queues/${queue}/job-ids`, (after) => ({ after }), query);
     idsByQueue.set(queue, ids.concat(idsByQueue.get(queue) ?? []));
   }

@@ -5,17 +5,17 @@ import { h } from "./dom.js";
 import { WAITING_STATES } from "./job_changes.js";
 import { runTime, stateBadge } from "./job_detail.js";
 import { ago, count, duration } from "./text.js";
-import { jobLink } from "./timeline.js";
 
-export function jobTable(view, rows, { label, showsQueue }) {
+export function jobTable(view, rows, { label, noun, showsQueue }) {
+  const isRuns = noun === "run";
   const time = (job) =>
     (job.state === "scheduled" && job.due_ms) || (job.ended_ms ?? job.started_ms ?? job.submitted_ms);
   return table(
     [
-      ["job", (job) => job.id, "tight"],
-      ...(showsQueue ? [["queue", (job) => job.queue, "clipped"]] : []),
+      [noun, (job) => job.id, "tight"],
+      ...(showsQueue ? [["queue", (job) => job.queue, isRuns ? "clipped wide" : "clipped"]] : []),
       [
-        "name and payload",
+        isRuns ? "name and input" : "name and payload",
         ({ name, payload_preview: preview, unique_key: key }) => [
           key?.startsWith(`${name}/`) ? key : name, // a run with an id
           h("span", { class: "subtitle mono", title: preview }, preview ?? "(not shown)"),
@@ -32,14 +32,18 @@ export function jobTable(view, rows, { label, showsQueue }) {
         ],
         "tight",
       ],
-      ["run time", (job) => duration(runTime(job)), `number tight ${showsQueue ? "wide secondary" : ""}`],
+      [
+        isRuns ? "duration" : "run time",
+        (job) => duration(runTime(job)),
+        `number tight ${showsQueue && !isRuns ? "wide secondary" : ""}`,
+      ],
       ["when", (job) => ago(time(job)), "tight quiet wide"],
     ],
     rows,
     {
       key: (job) => job.id,
       selected: Number(view.parameters.get("job")),
-      href: (job) => jobLink(view, job.queue, job.id),
+      href: (job) => view.link({ queue: job.queue, job: job.id }),
       label,
     },
   );

@@ -8,8 +8,9 @@ export const eventLink = (event) => h("a", { href: screenUrl("events", { event }
 
 export const handlerLink = (handler) => h("a", { href: screenUrl("handlers", { handler }) }, handler);
 
-export const runLink = ({ queue, name, id }) =>
-  h("a", { href: screenUrl("runs", { queue, job: id }) }, `${name} ${id}`);
+export const runUrl = ({ queue, id }) => screenUrl("runs", { queue, job: id });
+
+export const runLink = (run) => h("a", { href: runUrl(run) }, `${run.name} ${run.id}`);
 
 /** Return null if there is no key. */
 export const storyLink = (key) =>

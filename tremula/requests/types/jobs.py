@@ -99,7 +99,7 @@ class JobDefinition(TypedDict):
 class JobFilter(TypedDict, total=False):
     """Conditions that a job must all meet, and the order of the results."""
 
-    state: Annotated[str, Doc("A job state, such as `ready` or `dead`.")]
+    state: Annotated[str, Doc("A job state, or `waiting` for the scheduled runs that wait.")]
     name: str
     key: str
     concurrency_key: str
@@ -146,6 +146,7 @@ class Job(TypedDict):
     is_trimmed: NotRequired[
         Annotated[bool, Doc("True if it has lost its payload, result, errors and log to a limit.")]
     ]
+    is_run: NotRequired[Annotated[bool, Doc("Whether it is a workflow run. Since release 0.9.")]]
     payload_preview: NotRequired[
         Annotated[
             str | None,

@@ -8,7 +8,7 @@ task that the function has started.
 A TypedDict is a map on the wire, and a NamedTuple is an array.
 """
 
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple, NotRequired
 
 from typing_extensions import TypedDict
 
@@ -192,3 +192,6 @@ class Child(TypedDict):
     state: State
     result: Result
     error: str | None
+    submitted_ms: NotRequired[Annotated[Time | None, Doc("The times are null without its job.")]]
+    started_ms: NotRequired[Annotated[Time | None, Doc("Of its last attempt.")]]
+    ended_ms: NotRequired[Time | None]

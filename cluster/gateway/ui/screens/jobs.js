@@ -41,7 +41,8 @@ export function jobs(view) {
     if (parameters !== view.parameters) return;
     if (schedule) update.schedule = await fetchSchedule(schedule, options);
     update.queue = queue && (await getIfExists(path`/queues/${queue}`, options));
-    if (job) Object.assign(update, await fetchJob(parameters, options));
+    if (parameters !== view.parameters) return;
+    if (job) Object.assign(update, await fetchJob(view, options));
     else if (update.queue)
       [update.history, update.group] = await Promise.all([
         get(path`/queues/${queue}/history`, {}, options),
