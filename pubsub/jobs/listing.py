@@ -39,11 +39,10 @@ def show(connection: apsw.Connection, queue: str, job_id: int) -> dict[str, Any]
     ).fetchone()
     progress, log, result = row or (None, "", None)
     tags = connection.execute("SELECT tag FROM job_tags WHERE id = ? ORDER BY tag", (job_id,))
-    is_run = connection.execute(f"SELECT {IS_RUN} FROM jobs WHERE id = ?", (job_id,)).get
     return {
         "queue": queue,
         **job.describe(correction_at(connection).offset_ms),
-        "is_run": bool(is_run),
+        "is_run": is_run(connection, job_id),
         "tags": [tag for (tag,) in tags],
         "payload": content.payload,
         "content_type": content.content_type,
@@ -54,6 +53,11 @@ def show(connection: apsw.Connection, queue: str, job_id: int) -> dict[str, Any]
         "result": result,
         "failures": [each._asdict() for each in tables.failures_of(connection, job_id)],
     }
+
+
+def is_run(connection: apsw.Connection, job_id: int) -> bool:
+    """Check whether a job is a workflow run."""
+    return bool(connection.execute(f"SELECT {IS_RUN} FROM jobs WHERE id = ?", (job_id,)).get)
 
 
 def outcome_of(
@@ -98,9 +102,9 @@ def listing(
         {
             "queue": search.queues[group_id],
             **JobRow(*row).describe(offset_ms),
-            "is_run": bool(is_run),
+            "is_run": bool(run),
         }
-        for group_id, is_run, *row in rows
+        for group_id, run, *row in rows
     ]
 
 

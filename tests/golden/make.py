@@ -27,7 +27,7 @@ Later formats add:
   a timer, a finished call and a waiting one
 - 15: a hazard, and a run that waits for its call to that group
 - 16: a run that has a fallback, and is dead after its cleanup, of a workflow with a former name;
-  a job that was taken from a silent worker
+  a job that was taken from a silent worker; a job that is kept within a budget, and an ignored start
 """
 
 from __future__ import annotations
@@ -164,6 +164,7 @@ async def make(target: Path) -> None:
                 await make_calling_run(client)
                 await make_undone_run(client)
                 await make_suspicion(client)
+                await make_retention(client)
                 await make_former_token(cluster, client)
                 operator = await make_access(client)
                 async with connect(cluster, operator) as second:
@@ -461,7 +462,8 @@ async def make_undone_run(client: Client) -> None:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(client.work, "flows", undone)
-        await fails(await client.start_workflow(undone), "forced retry")
+        await fails(await client.start_workflow(undone, id="1"), "forced retry")
+        await client.start_workflow(undone, id="1")
         nursery.cancel_scope.cancel()
 
 
@@ -475,6 +477,14 @@ async def make_suspicion(client: Client) -> None:
     await client.request("group.fetch", ["job.overlapping", "silent", 1, 10_000, 0])
     while not (await client.request("job.show", ["overlapping", job.id]))["losses"]:  # noqa: ASYNC110
         await trio.sleep(0.1)
+
+
+async def make_retention(client: Client) -> None:
+    """Format 16: let a job outlast its queue's `keep`, which charges it to the budget."""
+    await client.request("job.set_budget", [2**20])
+    function = {"name": "archive", "options": {"keep_ms": 86_400_000}}
+    await client.request("job.define", ["overlapping", "idle", [function]])
+    await (await client.submit("overlapping", "archive")).cancel()
 
 
 async def make_requests(client: Client) -> None:

@@ -25,7 +25,7 @@ from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, log, retention_rules
 from pubsub.consumer_groups import dead_letters
-from pubsub.group_state import deadlines
+from pubsub.group_state import deadlines, job_retention
 from pubsub.jobs import listing
 from pubsub.lookup import EventLookup
 from pubsub.publishing import delayed, replies
@@ -134,12 +134,14 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
 def check_hazard_and_conflict_queue(machine: Machine) -> None:
     """Format 15 has a hazard of a queue, and a job that has lost on a key that it writes.
 
-    Format 16 adds a job that was taken from a silent worker.
+    Format 16 adds a job that was taken from a silent worker, and one that is kept for longer.
     """
     assert machine.connection.execute("SELECT subject FROM hazards").get == "queue:mail"
     assert machine.connection.execute("SELECT count(*) FROM conflict_queues").get == 1
     if machine.entry_version >= 16:
         assert machine.connection.execute("SELECT member FROM job_suspicions").get == "silent"
+        assert machine.connection.execute("SELECT count(*) FROM job_retention").get == 1
+        assert job_retention.load_budget(machine.connection).bytes_max == 2**20
 
 
 def check_chain_and_older_job(machine: Machine, events: list[Event]) -> None:
@@ -168,6 +170,7 @@ def check_runs(machine: Machine) -> None:
         ]  # fmt: skip
         query = "SELECT retry_after_cleanup, needs_force FROM workflow_cleanup_rules"
         assert execute(query).get == (0, 1)
+        assert execute("SELECT starts FROM workflow_ignored_starts").get == 1
         assert execute("SELECT name, former_name FROM job_renames").get == ("undone", "unfinished")
     if machine.entry_version >= 15:
         assert entries.pop() == ("call", "waiting", None)  # of a second run

@@ -18,7 +18,7 @@ from tremula.jobs.definition import definition_of
 from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import JobOptions
 from tremula.jobs.payloads import encode_payload
-from tremula.jobs.retention import RUN_WINDOW, with_window
+from tremula.jobs.retention import with_window
 from tremula.values import hazards, typed_json
 from tremula.workflows.targets import (
     Definition,
@@ -31,7 +31,6 @@ from tremula.workflows.targets import (
     unique_key_of,
 )
 
-UNIQUE: Final = RUN_WINDOW
 _CHILD_KEYWORDS: Final = {"input", "id", "headers", *JobOptions.__annotations__}
 
 

@@ -19,7 +19,7 @@ from cluster.cli.jobs.leftovers import Children, Leftovers
 from cluster.cli.jobs.run_report import print_run, state_of
 from tremula.client import Client
 from tremula.events.event import Event
-from tremula.workflows.starting import UNIQUE
+from tremula.jobs.retention import with_window
 
 JSON = "application/json"
 CHILDREN_DEFAULT = 10
@@ -49,7 +49,7 @@ async def _start(
         raise typer.BadParameter("--id must not be empty")
     options: dict[str, object] = {"deadline_ms": deadline_ms}
     if run_id:
-        options |= {"unique_key": f"{name}/{run_id}", "unique": UNIQUE}
+        options = with_window({**options, "unique_key": f"{name}/{run_id}"})
     job = name, _json(value, file), options
     await jobs.submit_job(cli, context, queue, *job, wait=wait, break_glass=break_glass)
 

@@ -20,7 +20,7 @@ from cluster.features.workflows.tags import tags_of
 from hooks.configuration.terms import ExecutionMode
 from hooks.replicated import registrations
 from pubsub.group_state import job_tables
-from pubsub.jobs import lookup
+from pubsub.jobs import listing, lookup
 from pubsub.jobs.lookup import Match
 from tremula.jobs.states import NAMES, SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -77,10 +77,9 @@ def _visible(
 def _describe(state: apsw.Connection, queue: str, match: Match, *, is_redacted: bool) -> Row:
     job = job_tables.find(state, match.group_id, match.id)
     assert job is not None, "it was found in this snapshot"
-    has_begun = bool(state.execute("SELECT 1 FROM workflow_runs WHERE id = ?", (job.id,)).get)
-    # Only its first attempt shows that a job is a run. Until then, an id suggests it.
+    # Only an attempt shows that a name is that of a workflow. Until then, an id suggests it.
     has_run_id = not is_redacted and (job.unique_key or "").startswith(f"{job.name}/")
-    is_run = has_begun or (has_run_id and job.started_ms is None)
+    is_run = listing.is_run(state, job.id) or (has_run_id and job.started_ms is None)
     is_suspended = job.state == SCHEDULED and job.due_ms is None and not job.is_blocked
     run_id = run_id_of(job.name, job.id, job.unique_key)
     return {

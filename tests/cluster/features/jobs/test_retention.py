@@ -8,10 +8,11 @@ import pytest
 
 from pubsub.group_state import job_retention
 from pubsub.jobs import changes, listing, queues, trimming
+from tests.cluster.features.erasure.stored_secret import erase
 from tests.cluster.features.workflows.journal_state import drain, select
 from tests.harness.entries import Driver
-from tremula.jobs.retention import with_window
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
+from tremula.jobs.retention import with_window
 from tremula.values.rejection import Rejection
 
 HOUR = 3_600_000
@@ -70,7 +71,9 @@ class Cluster:
         drain(driver)
         sums = "total(id_bytes), total(details_bytes) FROM job_retention"
         assert job_retention.load_budget(driver.connection)[1:] == select(driver, sums)
-        counts = "(SELECT total(jobs) FROM job_trimmed_counts), (SELECT total(bytes) FROM job_queues)"
+        counts = (
+            "(SELECT total(jobs) FROM job_trimmed_counts), (SELECT total(bytes) FROM job_queues)"
+        )
         actual = "total(size_bytes = 0), total(size_bytes) FROM jobs"
         assert select(driver, counts) == select(driver, actual)
 
@@ -112,7 +115,11 @@ def test_a_run_and_its_id_stay_for_its_keep_after_its_end() -> None:
     ],
 )
 def test_an_explicit_keep_or_unique_decides_when_an_id_is_free(
-    flow: dict[str, Any] | None, queue_ms: int, given: dict[str, Any], free_after_ms: int, status: str
+    flow: dict[str, Any] | None,
+    queue_ms: int,
+    given: dict[str, Any],
+    free_after_ms: int,
+    status: str,
 ) -> None:
     """The run itself may stay longer."""
     cluster = Cluster(flow)
@@ -228,9 +235,7 @@ def test_erasing_and_removing_cover_trimmed_runs() -> None:
     run = cluster.run("42")
     cluster.do("job.set_budget", 0)
     cluster.wait(2 * DAY)
-    assert not isinstance(cluster.do("erasure.start", "event", run), Rejection)
-    while select(cluster.driver, "count(*) FROM erasures WHERE ended_ms IS NULL"):
-        cluster.do("erasure.step")
+    erase(cluster.driver, None, run)
     cluster.wait()
     assert cluster.status(run) == ["trimmed"]
     assert cluster.do("queue.remove", "q") == 0

@@ -160,7 +160,9 @@ def test_uneventful_steps_are_folded(live: LiveGateway, browser: Page) -> None:
     shown = show(live, "imports", handle.id)
     assert len(shown.splitlines()) < 50
     assert "step row#601: completed after 3 attempts" in shown
-    piped = run_at(str(live.node.config.listen.client), "workflow", "show", "imports", str(handle.id))
+    piped = run_at(
+        str(live.node.config.listen.client), "workflow", "show", "imports", str(handle.id)
+    )
     assert piped.out.count(": completed") == 1_010
 
 
