@@ -115,6 +115,7 @@ nav:
           - reference/views.md
       - Rules for jobs and workflows:
           - reference/jobs.md
+          - reference/finished-jobs.md
           - reference/job-options.md
           - reference/schedules.md
           - reference/django.md

@@ -30,8 +30,7 @@ from hooks.configuration.tables import resolve_paths
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.events.topics import closest
-from tremula.jobs.definition import Policy
-from tremula.jobs.retention import with_keep
+from tremula.jobs.definition import Policy, with_keep
 from tremula.runtime.loading.registry import RegisteredFunction
 from tremula.runtime.loading.sources import ENTRY_POINT
 

@@ -196,8 +196,8 @@ class HooksConfig:
     keep_runs: str | None = setting(
         string.checked(partial(validate, "keep_runs")),
         None,
-        "How long a finished run [is kept](retention.md) if its workflow sets no `keep`. By default"
-        " it is `TREMULA_KEEP_RUNS`, or else its queue's `keep`.",
+        "How long a finished run [is kept](finished-jobs.md) if its workflow sets no `keep`."
+        " By default it is `TREMULA_KEEP_RUNS`, or else its queue's `keep`.",
     )
     keep_jobs: str | None = setting(
         string.checked(partial(validate, "keep_jobs")),

@@ -27,7 +27,7 @@ Later formats add:
   a timer, a finished call and a waiting one
 - 15: a hazard, and a run that waits for its call to that group
 - 16: a run that has a fallback, and is dead after its cleanup, of a workflow with a former name;
-  a job that was taken from a silent worker; a job that is kept within a budget, and an ignored start
+  a job that was taken from a silent worker, one that is kept within a budget, and an ignored start
 """
 
 from __future__ import annotations

@@ -20,6 +20,8 @@ OTHER_VALUES = {
     "strict": "true",
     "retry_after_cleanup": "true",
     "async_concurrency": "7",
+    "keep_runs": "7d",
+    "keep_jobs": "5m",
 }
 MODULE = """
 from tremula import hook
@@ -110,6 +112,8 @@ def test_the_command_shows_each_value_and_its_source(tmp_path: Path, section: st
         "strict": ("false", "file"),
         "retry_after_cleanup": ("false", "defaults"),
         "async_concurrency": ("7", "TREMULA_ASYNC_CONCURRENCY"),
+        "keep_runs": ("30d", "defaults"),
+        "keep_jobs": ("1d", "defaults"),
     }
     assert "runtime\tguessed\t-\tguessed\tdeclared\n" in run("config", "defaults").out
 

@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final
 
-from tremula import defaults
 from tremula.limits.events import JOB_KEEP_MS_MAX
 from tremula.values.units import Duration, format_duration, in_ms
-
-if TYPE_CHECKING:
-    from tremula.jobs.definition import Policy
-
-Key = TypeVar("Key")
 
 KEEP: Final = "keep_ms"
 """Among the options of a definition. No submission has it, because the worker decides."""
@@ -32,22 +25,6 @@ def parse_keep(keep: Duration | None, name: str = "keep") -> int | None:
     if keep_ms is not None and not 0 <= keep_ms <= JOB_KEEP_MS_MAX:
         raise ValueError(f"{name}: expected at most {format_duration(JOB_KEEP_MS_MAX)}")
     return keep_ms
-
-
-def with_keep(policies: Mapping[Key, Policy], environment: Mapping[str, str]) -> dict[Key, Policy]:
-    """Add each function's own `keep`, or else the project's, to the options that it registers."""
-    return {name: _with_keep(policy, environment) for name, policy in policies.items()}
-
-
-def _with_keep(policy: Policy, environment: Mapping[str, str]) -> Policy:
-    keep_ms = policy.keep_ms
-    if keep_ms is None:
-        name = "keep_runs" if policy.is_workflow else "keep_jobs"
-        keep_ms = parse_keep(defaults.look_up(name, environment), name)
-    if keep_ms is None:
-        return policy
-    options = {**json.loads(policy.defaults), KEEP: keep_ms}
-    return policy._replace(defaults=json.dumps(options, sort_keys=True))
 
 
 def with_window(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from tremula.client.api.jobs.registration import Deployment
 from tremula.client.api.jobs.work.async_slots import AsyncLimit
 from tremula.client.api.jobs.work.worker import Work
 from tremula.errors import TremulaError
-from tremula.jobs.retention import with_keep
+from tremula.jobs.definition import with_keep
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.decisions import preloading
 from tremula.runtime.loading.plans import describe_plans

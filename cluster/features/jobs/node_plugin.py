@@ -113,7 +113,7 @@ def _budget_findings(node: Node) -> Iterator[Finding]:
             " are kept even beyond it"
         )
         remedy = "cluster retention jobs --max-bytes SIZE, or shorten the `keep` of busy functions"
-        yield Finding("job retention", "warning", text, remedy)
+        yield Finding("retention", "warning", text, remedy)
 
 
 def _install(node: Node) -> None:

@@ -21,7 +21,7 @@ CREATE TRIGGER IF NOT EXISTS workflow_ignored_starts_deleted AFTER DELETE ON job
     DELETE FROM workflow_ignored_starts WHERE id = old.id;
 END;
 """
-_ENTRY_BYTES: Final = 130  # that SQLite stores besides its data; see `./dev bench kept-runs`
+_ENTRY_BYTES: Final = 120  # that SQLite stores besides its data; see `./dev bench kept-runs`
 
 
 def journal_bytes(connection: apsw.Connection, run_id: int) -> int:

@@ -16,7 +16,7 @@ from hooks.jobs.workers import Workers
 from hooks.schedules import file_state
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing, competing_leases, competing_settle
-from pubsub.group_state import deadlines, fairness, rates
+from pubsub.group_state import deadlines, fairness, job_retention, rates
 from pubsub.group_state.competing_tables import CompetingGroup
 from pubsub.group_state.queue import Queue
 from pubsub.jobs import changes, moving, removing, submitting
@@ -171,8 +171,8 @@ JOB_MUTANTS = [
         "a submission with|job states|run, and|ended early", pinned=QUEUES,
     ),
     Mutant(
-        edit("a_unique_window_ends_with_keep", Queue._keep_while_unique,
-             "unique_ms is not None", "False"),
+        edit("a_unique_window_ends_with_keep", job_retention.window_end_ms,
+             "unique_ms is None", "True"),
         "forgotten_ms", pinned=QUEUES,
     ),
     Mutant(

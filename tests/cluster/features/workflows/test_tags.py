@@ -26,10 +26,12 @@ def test_tags_are_added_together_or_not_at_all() -> None:
 
 @pytest.mark.parametrize("tags", [None, "a", [""], [1], [["a"]], ["a" * (NAME_BYTES_MAX + 1)]])
 def test_invalid_tags_are_malformed(tags: Any) -> None:
+    """Any worker can send them."""
     assert Worker(Driver()).do("tag", tags).code == "malformed"
 
 
 def test_a_stale_attempt_adds_no_tag() -> None:
+    """It is fenced like a step."""
     worker = Worker(Driver())
     stale = worker.token
     worker.settle("later", 0)
@@ -39,4 +41,5 @@ def test_a_stale_attempt_adds_no_tag() -> None:
 
 
 def test_a_released_entry_version_has_no_such_operation() -> None:
+    """A node of 0.8 could not apply it."""
     assert Worker(Driver(version=15)).do("tag", ["a"]).code == "unknown_operation"

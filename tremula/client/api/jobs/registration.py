@@ -20,7 +20,7 @@ from tremula.client.api.jobs.function_limits import FunctionLimits
 from tremula.client.api.jobs.handle import log
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.call import is_permanent
-from tremula.errors import DiskFull, Malformed, TremulaError
+from tremula.errors import DiskFull, TremulaError
 from tremula.jobs.periodic import decode_schedules
 from tremula.jobs.retention import KEEP
 from tremula.lazy_imports import trio
@@ -189,9 +189,9 @@ class Registration:
         queue, member, functions, *others = arguments
         try:
             refused = await self._requesting.request("job.define", arguments)
-        except Malformed:
+        except TremulaError as error:
             without = [_without_keep(each) for each in functions]
-            if without == functions:
+            if error.code != "malformed" or without == functions:
                 raise
             refused = await self._requesting.request(
                 "job.define", [queue, member, without, *others]

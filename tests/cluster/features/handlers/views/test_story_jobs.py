@@ -59,6 +59,7 @@ def test_a_number_finds_its_job() -> None:
 
 
 def test_a_cut_result_has_the_newest_jobs_and_a_cursor() -> None:
+    """Matches of several kinds and queues are merged by id."""
     driver = Driver()
     options: list[dict[str, Any]] = [{"key": "k"}, {"tags": ["k"]}, {"concurrency_key": "k"}]
     ids = [submit(driver, f"q{number % 2}", "send", **options[number % 3]) for number in range(6)]

@@ -45,8 +45,7 @@ from tremula.client.api.jobs.work.threads import AsyncioAccess, ThreadExecutor
 from tremula.client.api.requesting import Requesting, in_ms
 from tremula.client.connection.call import HAS_WRITTEN
 from tremula.errors import TremulaError, unwrap_single
-from tremula.jobs.definition import JobDispatcher, Policy
-from tremula.jobs.retention import with_keep
+from tremula.jobs.definition import JobDispatcher, Policy, with_keep
 from tremula.jobs.states import NO_FUNCTION_NOTE, RESTART_NOTE, STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded

@@ -1,0 +1,195 @@
+"""Measure a million finished runs: their size, searches, rates beside them, and trimming.
+
+    ./dev bench kept-runs [--runs 1000000] [--rounds 5]
+
+See README.md.
+"""
+
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from pathlib import Path
+from statistics import median
+from time import perf_counter
+from uuid import uuid4
+
+import trio
+import typer
+
+from cluster.core.machine.state import open_state
+from pubsub.group_state import job_retention
+from tests.harness.cleanup import scratch_folder
+from tests.harness.processes import RealCluster
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
+from tremula import Client
+
+APPLICATION = """
+from tremula import job, workflow
+@job("orders")
+async def notify(job):
+    pass
+@workflow("orders")
+async def fulfil(run, order):
+    for name in ("reserve", "charge", "ship"):
+        await run.step(name, answer, order)
+    return {"order": order, "shipped": True}
+async def answer(order):
+    return {"order": order, "ok": True}
+"""
+CALLERS = 64
+JOBS, RUNS = 8_000, 1_500  # in one round
+SEARCHES = 200
+LARGE_BUDGET = 2**40
+# Copies have negative ids, so that they are the oldest, and keys in no order, like those of orders.
+KEY = "printf('%08x', copy * 2654435761 % 4294967296)"
+COPIED = {
+    "id": "-copy",
+    "run": "-copy",
+    "unique_key": f"'fulfil/' || {KEY}",
+    "tag": f"'pay-' || {KEY}",
+    "promised_ms": "-copy",
+    "ended_ms": "ended_ms - copy",
+}
+
+
+def copy_run(path: Path, run_id: int, copies: int) -> None:
+    """Fill the state of a stopped node. Running the copies would take an hour."""
+    with closing(open_state(path)) as state, state:
+        state.pragma("cache_size", -1_000_000)
+        tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND"
+        tables += " (name LIKE 'workflow%' OR name IN ('jobs', 'job_contents', 'job_notes',"
+        tables += " 'job_tags', 'job_retention', 'job_ready_times'))"
+        for (table,) in state.execute(tables).fetchall():
+            columns = [row[1] for row in state.execute(f"PRAGMA table_info({table})")]
+            if owner := next((each for each in ("run", "id") if each in columns), None):
+                state.execute(
+                    "WITH RECURSIVE copies(copy) AS (SELECT ? UNION ALL SELECT copy - 1 FROM copies"
+                    " WHERE copy > 1),"
+                    f" rows AS MATERIALIZED (SELECT * FROM {table} WHERE {owner} = ?)"
+                    f" INSERT INTO {table} SELECT {', '.join(COPIED.get(c, c) for c in columns)}"
+                    " FROM copies CROSS JOIN rows",
+                    (copies, run_id),
+                )
+        state.execute(
+            "UPDATE job_queues SET (jobs, ended, bytes) ="
+            " (SELECT count(*), count(*), sum(size_bytes) FROM jobs);"
+            "UPDATE job_budget SET (id_bytes, details_bytes) ="
+            " (SELECT sum(id_bytes), sum(details_bytes) FROM job_retention)"
+        )
+
+
+def print_sizes(label: str, path: Path) -> None:
+    """Compare the pages of the tables of jobs and runs with what the budget has counted."""
+    with closing(open_state(path)) as state:
+        stored = state.execute(
+            "SELECT total(pgsize) FROM dbstat('main', 1) JOIN sqlite_schema USING(name)"
+            " WHERE tbl_name LIKE 'job%' OR tbl_name LIKE 'workflow%'"
+        ).get
+        budget = job_retention.load_budget(state)
+        count = state.execute("SELECT count(*) FROM jobs").get
+    counted = budget.id_bytes + budget.details_bytes
+    print(f"{label}: {stored / count:.0f} bytes, of which the budget counts {counted / count:.0f}")
+
+
+@asynccontextmanager
+async def serve(folder: Path, runs: int) -> AsyncIterator[Client]:
+    """Start a node that has this many finished runs, and its worker."""
+    await trio.Path(folder).mkdir()
+    await trio.Path(folder, "app.py").write_text(APPLICATION)
+    async with RealCluster(folder, names=("a",)) as cluster, cluster.client() as client:
+        await client.request("job.set_budget", [LARGE_BUDGET])
+        command = (str(cluster.endpoint("a")), folder, *SUPERVISED, "app")
+        with WorkerProcess(*command, TREMULA_DEFAULTS="0.9") as worker:
+            worker.wait_for("running up to")
+            run_id = await fulfil(client)
+            if runs:
+                await cluster.stop("a")
+                copy_run(cluster.nodes["a"].data_dir / "state.db", run_id, runs - 1)
+                print_sizes("a run", cluster.nodes["a"].data_dir / "state.db")
+                await cluster.start("a")
+                await cluster.leader()
+            yield client
+        if runs:
+            await cluster.stop("a")
+            print_sizes("a trimmed run", cluster.nodes["a"].data_dir / "state.db")
+
+
+async def fulfil(client: Client) -> int:
+    order = uuid4().hex[:12]
+    run = await client.start_workflow("orders/fulfil", order, id=order, tags=[f"pay-{order}"])
+    await run.wait()
+    return run.id
+
+
+async def notify(client: Client) -> None:
+    await (await client.submit("orders", "notify")).wait()
+
+
+async def rate_of(work: Callable[[Client], Awaitable[object]], client: Client, count: int) -> float:
+    async def repeat() -> None:
+        for _ in range(count // CALLERS):
+            await work(client)
+
+    began = perf_counter()
+    async with trio.open_nursery() as nursery:
+        for _ in range(CALLERS):
+            nursery.start_soon(repeat)
+    return count // CALLERS * CALLERS / (perf_counter() - began)
+
+
+async def compare_rates(label: str, empty: Client, full: Client, rounds: int) -> None:
+    for name, work, count in (("jobs", notify, JOBS), ("runs", fulfil, RUNS)):
+        rates = defaultdict(list)
+        for _ in range(rounds):
+            for client in (empty, full):
+                rates[client].append(await rate_of(work, client, count))
+        alone, beside = median(rates[empty]), median(rates[full])
+        print(f"{name} {label}: {beside:,.0f}/s, {beside / alone:.2f} of an empty node's")
+
+
+async def time_searches(client: Client, runs: int) -> None:
+    for prefix in ("", "pay-"):
+        times_ms = []
+        for copy in range(1, runs, runs // SEARCHES):
+            began = perf_counter()
+            story = await client.hooks.story(f"{prefix}{copy * 2654435761 % 2**32:08x}")
+            times_ms.append((perf_counter() - began) * 1000)
+            assert -copy in [job["id"] for job in story["jobs"]]
+        kind = "tag" if prefix else "id"
+        print(f"a search by {kind}: {median(times_ms):.1f} ms, at most {max(times_ms):.1f} ms")
+
+
+async def time_trimming(client: Client, runs: int) -> None:
+    await client.request("job.set_budget", [0])
+    began, times_ms = perf_counter(), []
+    while (await client.request("job.budget"))["trimmed"] < runs - 1:
+        for _ in range(20):
+            sent = perf_counter()
+            await client.put("probe", b"x")
+            times_ms.append((perf_counter() - sent) * 1000)
+            await trio.sleep(0.005)
+    print(
+        f"trimming: {perf_counter() - began:.0f} s; a write takes {median(times_ms):.1f} ms,"
+        f" at most {max(times_ms):.0f} ms"
+    )
+
+
+async def run(root: Path, runs: int, rounds: int) -> None:
+    async with AsyncExitStack() as stack:
+        full = await stack.enter_async_context(serve(root / "full", runs))
+        empty = await stack.enter_async_context(serve(root / "empty", 0))
+        await time_searches(full, runs)
+        await compare_rates("within the budget", empty, full, rounds)
+        used = await full.request("job.budget")
+        await full.request("job.set_budget", [used["id_bytes"] + used["details_bytes"]])
+        await compare_rates("at the budget", empty, full, rounds)
+        await time_trimming(full, runs)
+
+
+def main(runs: int = 1_000_000, rounds: int = 5) -> None:
+    with scratch_folder("kept-runs-") as folder:
+        trio.run(run, folder, runs, rounds)
+
+
+if __name__ == "__main__":
+    typer.run(main)
