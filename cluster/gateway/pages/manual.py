@@ -23,6 +23,9 @@ def render(name: str) -> bytes:
             token.attrs["id"] = re.sub(r"[^\w -]", "", following.content.lower()).replace(" ", "-")
         for child in token.children or ():
             _unlink_repository(child, depth=name.count("/"))
+            if child.type == "image":  # the package has no pictures
+                child.type = "text"
+                child.content = f"(A picture in the repository: {child.content})"
     at = "../" * (name.count("/") + 1)  # relative, because a proxy may add a path prefix
     return f"""{html_head(title, at)}
 <body>
