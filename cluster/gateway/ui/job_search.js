@@ -153,7 +153,9 @@ export class JobSearch {
         ? jobTable(this.#view, page.rows, { label, noun: this.#noun, showsQueue: !queue })
         : emptyState(emptyText(this.#noun, filters)),
       this.#list.pageLinks(page),
-      commandLine(command(this.#onlyRuns ? "workflow" : "job", "list", ...(queue ? [queue] : []), ...flagsOf(filters))),
+      commandLine(
+        command(this.#onlyRuns ? "workflow" : "job", "list", ...(queue ? [queue] : []), ...flagsOf(filters)),
+      ),
     ];
   }
 }

@@ -70,7 +70,7 @@ export class TimeAxis {
   get caption() {
     if (!this.gaps.length) return null;
     const gaps = `${count(this.gaps.length, "idle gap")} of ${duration(totalMs(this.gaps))}`;
-    return `Shaded: ${gaps}${this.gaps.length > 1 ? " in all" : ""}, shortened. Ticks count from the last gap.`;
+    return `Shaded: ${gaps}${this.gaps.length > 1 ? " in all" : ""}, shortened. Ticks restart after a gap.`;
   }
 
   render() {
@@ -112,6 +112,7 @@ const byLength = (a, b) => b.to - b.from - (a.to - a.from);
 
 /** Use the unit of the step, because `duration` would round 90 s to 2 min. */
 function tickText(ms, stepMs) {
+  if (stepMs < 1_000 && ms >= 1_000) return `${ms / 1_000} s`;
   const [steps, unit] = duration(stepMs).split(" ");
   return `${(ms / stepMs) * steps} ${unit}`;
 }

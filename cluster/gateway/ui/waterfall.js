@@ -145,7 +145,7 @@ function attemptLanes(chart, { spans, entry }) {
       chart,
       { key: index, spans: [span] },
       name,
-      index > 0 && h("span", { class: "quiet" }, "and the pause before it"),
+      index > 0 && h("span", { class: "quiet" }, "with its backoff"),
       failure && badge("failed", "bad"),
     );
   });
