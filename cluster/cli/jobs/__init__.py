@@ -193,6 +193,9 @@ async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
         details = {name: value for name, value in job.items() if value not in (None, [], {}, "")}
         failures, log = details.pop("failures", []), details.pop("log", None)
         details.pop("stuck", None)
+        if details.pop("is_trimmed", False):
+            for name in ("payload", "content_type", "size_bytes"):
+                details.pop(name, None)
         policy = format_options(details.pop("policy", {}))
         shown = {
             name.removesuffix("_ms"): show_time(value) if name.endswith("_ms") else value
@@ -203,6 +206,8 @@ async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
         if log:
             cli.out.line("\nlog of the last attempt")
             _print_lines(cli.out, log)
+        if job.get("is_trimmed"):
+            print_trimmed(cli.out, "payload, result, errors and log of this job")
         note_if_stuck(cli.out, job)
 
     cli.out.show(job, print_text)
@@ -212,6 +217,12 @@ def note_if_stuck(out: Output, job: Mapping[str, Any]) -> None:
     """Say why nothing will continue a job, and what to do."""
     if stuck := job.get("stuck"):
         out.note(f"stuck: {stuck['detail']}\n  {stuck['remedy']}", style="yellow")
+
+
+def print_trimmed(out: Output, lost: str) -> None:
+    """Say what retention has deleted, so that it is not mistaken for empty."""
+    out.line(f"\nTrimmed: the {lost} were deleted")
+    out.line("to stay within the limits on finished work. See `cluster retention jobs`.")
 
 
 def print_attempts(out: Output, failures: Iterable[Mapping[str, Any]]) -> None:

@@ -17,16 +17,12 @@ from cluster.cli.console.table import width_of
 from cluster.cli.console.times import show_time
 from cluster.cli.jobs.run_rows import COMPENSATION, Fields, Row, entry_rows, fold
 from cluster.cli.jobs.waterfall import clip, rounded_duration, waterfall
-from cluster.core.system.terminal import escape_line
+from cluster.core.system.terminal import count_of, escape_line
 from tremula.events.calls import DECLINED
 from tremula.values import exact_json
 
 WIDTH: Final = 80
 INDENT: Final = "    "
-TRIMMED: Final = (
-    "The input, steps, result and logs of this run were deleted to keep finished work\n"
-    "within the cluster's storage budget."
-)
 
 
 def print_run(out: Output, run: Fields) -> None:
@@ -39,10 +35,10 @@ def print_run(out: Output, run: Fields) -> None:
         text = name.ljust(name_width) + cell(value, whole=not out.is_interactive)
         _print_wrapped(out, text, " " * name_width)
     jobs.note_if_stuck(out, job)
-    out.line("")
     if job.get("is_trimmed"):
-        out.line(TRIMMED)
+        jobs.print_trimmed(out, "input, steps, result, errors and log of this run")
         return
+    out.line("")
     rows = list(entry_rows(run["entries"], job["ended_ms"] or now_ms))
     folded = list(fold(rows))
     for row in folded if out.is_interactive else rows:
@@ -79,7 +75,9 @@ def _fields(run: Fields, now_ms: int) -> dict[str, object]:
         "ended": job["ended_ms"] and show_time(job["ended_ms"]),
         "duration": job["started_ms"] and rounded_duration(length_ms),
         "deadline": run.get("deadline_ms") and show_time(run["deadline_ms"]),
+        "kept until": job["forgotten_ms"] and show_time(job["forgotten_ms"]),
         "tags": job["tags"],
+        "ignored": run.get("ignored_starts") and _ignored_starts(run),
         "status": run["status"] is not None and _format(run["status"]),
         "retry": run.get("is_compensated") and "only with --force, because it has cleaned up",
         "restarts": run["restarts"],
@@ -87,6 +85,11 @@ def _fields(run: Fields, now_ms: int) -> dict[str, object]:
         "input": job["payload"],
         "result": job["result"] is not None and _format(job["result"]),
     }
+
+
+def _ignored_starts(run: Fields) -> str:
+    starts = count_of(run["ignored_starts"], "start")
+    return f"{starts} with the same id, last at {show_time(run['last_ignored_ms'])}"
 
 
 def _print_row(out: Output, row: Row) -> None:

@@ -14,7 +14,7 @@ import {
 import { h } from "./dom.js";
 import { RETRY, WAITING_STATES, changeJobs } from "./job_changes.js";
 import { detailCard, inline } from "./layout.js";
-import { runUrl } from "./links.js";
+import { runUrl, tagLinks } from "./links.js";
 import { ago, command, duration, formatTime, number, prettyJson, stuckText } from "./text.js";
 import { screenUrl } from "./view.js";
 
@@ -61,7 +61,7 @@ export function jobDetail(view, { job, run }, onChange) {
     { key: `job ${id}`, label: `Job ${id}` },
     detailHeader(`${job.name} ${id}`, view.link({ queue: null, job: null })),
     inline(stateBadges(job, run)),
-    jobNotices(job, "job", "payload, result and logs"),
+    jobNotices(job, "job", "payload, result, errors and log"),
     definitionList([
       ["queue", queue],
       ["attempt", number(job.attempt)],
@@ -92,7 +92,9 @@ export const jobNotices = (job, noun, details) => [
     h(
       "p",
       { class: "caution" },
-      `The ${details} of this ${noun} were deleted to keep finished work within the cluster's storage budget.`,
+      `Trimmed: the ${details} of this ${noun} were deleted to stay within the limits on finished work. See `,
+      h("code", {}, command("retention", "jobs")),
+      ".",
     ),
   job.progress !== null && h("progress", { max: 100, value: job.progress, "aria-label": "Progress" }),
 ];
@@ -103,7 +105,8 @@ export function commonFields(job, { parent, parent_queue: queue, signals }) {
     ["starts", isDelayed(job) && `${formatTime(job.due_ms)}, ${ago(job.due_ms)}`],
     ["waits for", job.waits_for],
     ["priority", job.priority !== "normal" && job.priority],
-    ["tags", job.tags.join(", ")],
+    ["kept until", job.forgotten_ms && `${formatTime(job.forgotten_ms)}, ${ago(job.forgotten_ms)}`],
+    ["tags", tagLinks(job.tags)],
     ["key", job.order_key],
     ["tenant", job.tenant],
     ["parent", parent && h("a", { href: runUrl({ queue, id: parent }) }, parent)],

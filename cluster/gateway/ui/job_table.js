@@ -16,9 +16,9 @@ export function jobTable(view, rows, { label, noun, showsQueue }) {
       ...(showsQueue ? [["queue", (job) => job.queue, isRuns ? "clipped wide" : "clipped"]] : []),
       [
         isRuns ? "name and input" : "name and payload",
-        ({ name, payload_preview: preview, unique_key: key }) => [
+        ({ name, payload_preview: preview, unique_key: key, is_trimmed: isTrimmed }) => [
           key?.startsWith(`${name}/`) ? key : name, // a run with an id
-          h("span", { class: "subtitle mono", title: preview }, preview ?? "(not shown)"),
+          h("span", { class: "subtitle mono", title: preview }, isTrimmed ? "(trimmed)" : (preview ?? "(not shown)")),
         ],
         "line",
       ],

@@ -1,4 +1,4 @@
-// Links to the pages of an event, a handler, a run and a key.
+// Links to the pages of an event, a handler, a run, a key and a tag.
 
 import { h } from "./dom.js";
 import { number } from "./text.js";
@@ -15,3 +15,7 @@ export const runLink = (run) => h("a", { href: runUrl(run) }, `${run.name} ${run
 /** Return null if there is no key. */
 export const storyLink = (key) =>
   key ? h("a", { class: "mono", href: screenUrl("story", { key }) }, key) : null;
+
+/** Return null if there are no tags. */
+export const tagLinks = (tags) =>
+  tags.length ? tags.map((tag, index) => [index > 0 && ", ", storyLink(tag)]) : null;

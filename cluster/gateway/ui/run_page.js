@@ -17,7 +17,7 @@ import {
 } from "./job_detail.js";
 import { card, inline, remark, spacer, titleBar } from "./layout.js";
 import { MARKS, childSpans, fold, rowsOf } from "./run_rows.js";
-import { command, duration, formatTime, number, truncate } from "./text.js";
+import { command, count, duration, formatTime, number, truncate } from "./text.js";
 import { TimeAxis } from "./time_axis.js";
 import { legend, waterfall } from "./waterfall.js";
 
@@ -102,7 +102,7 @@ export class RunPage {
         !job.ended_ms && actionButton("Signal …", [`jobs.submit:${job.queue}`], signal),
         cancelButton(job, "run", onChange),
       ),
-      jobNotices(job, "run", "input, steps, result and logs"),
+      jobNotices(job, "run", "input, steps, result, errors and log"),
       summary(job, run),
       !job.is_trimmed && this.#timeline(),
       card(
@@ -158,6 +158,7 @@ function ownSpans(job, run, now) {
 }
 
 function summary(job, run) {
+  const { ignored_starts: ignored, last_ignored_ms: lastMs } = run;
   const fields = definitionList([
     ["queue", job.queue],
     ["id", job.id],
@@ -168,6 +169,7 @@ function summary(job, run) {
     ["restarts", run.restarts > 0 && number(run.restarts)],
     ["status", run.status],
     ...commonFields(job, run),
+    ["ignored", ignored > 0 && `${count(ignored, "start")} with the same id, last at ${formatTime(lastMs)}`],
   ]);
   const force = command("workflow", "retry", job.queue, job.id, "--force");
   return h(
@@ -191,12 +193,8 @@ function markTabs(view, rows, only) {
       { href: view.link({ only: mark }), "aria-current": mark === only && "true" },
       `${mark ?? "all"} (${number(total)})`,
     );
-  return h(
-    "div",
-    { class: "tabs" },
-    tab(null, rows.length),
-    MARKS.map((mark) => tab(mark, rows.filter((row) => row.marks.includes(mark)).length)),
-  );
+  const marked = MARKS.map((mark) => tab(mark, rows.filter((row) => row.marks.includes(mark)).length));
+  return marked.some(Boolean) && h("div", { class: "tabs" }, tab(null, rows.length), marked);
 }
 
 function sendSignal({ queue, id, name: workflow, entries }, onChange) {

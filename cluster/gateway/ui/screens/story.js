@@ -13,7 +13,7 @@ import {
 } from "../components.js";
 import { h } from "../dom.js";
 import { card, inline, remark, spacer, stack } from "../layout.js";
-import { eventLink, handlerLink, runLink, storyLink } from "../links.js";
+import { eventLink, handlerLink, runLink, storyLink, tagLinks } from "../links.js";
 import { ago, command, formatTime } from "../text.js";
 import { screenUrl } from "../view.js";
 
@@ -87,7 +87,7 @@ function jobCard(view, { jobs = [], jobs_before: before }) {
         ["state", (job) => badge(job.is_waiting ? "waiting" : job.state)],
         ["submitted", (job) => formatTime(job.submitted_ms)],
         ["ended", (job) => job.ended_ms && formatTime(job.ended_ms)],
-        ["tags", (job) => inline(job.tags.map(storyLink)), "breaks"],
+        ["tags", (job) => tagLinks(job.tags), "breaks"],
         ["found by", (job) => matched(job).join(", ")],
       ],
       jobs,

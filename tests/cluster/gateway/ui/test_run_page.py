@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from cluster.cli.console.table import width_of
+from pubsub.jobs import trimming
 from tests.cluster.cli.console.pseudo_terminal import run_on_terminal
 from tests.cluster.gateway.live import LiveGateway, live_gateway
 from tests.cluster.gateway.ui.browser import Page
@@ -62,7 +64,7 @@ async def nap(run, length):
     await run.sleep("nap", length)
     await run.step("wake", int)
 """
-VETO = {"name": "locked", "keys": "locked/", "require": "false"}
+VETO = {"name": "locked", "keys": "locked/", "require": "false", "covers_handlers": True}
 TEXT = MARKUP + "\x1b[2J" + "漢字 and more " * 40
 THREE_DAYS_LATER = "{const now = Date.now; Date.now = () => now() + 3 * 86_400_000}"
 
@@ -102,8 +104,9 @@ def test_a_long_wait_leaves_room_for_the_steps(live: LiveGateway, browser: Page)
     Dashboard(browser, live.api.port).open_screen(f"jobs?queue=orders&job={handle.id}", "⋯ 3 d")
     assert browser.evaluate("location.hash") == f"#/runs?queue=orders&job={handle.id}"
     assert re.search(r"idle gaps? of 3 d.*shortened", browser.text())
-    bars = """[...document.querySelectorAll('[aria-label=Timeline] > tbody > tr > .track')].map(
-        (track) => [...track.querySelectorAll('rect')].map((bar) => parseFloat(bar.getAttribute('x'))))"""
+    bars = """[...document.querySelectorAll('[aria-label=Timeline] > tbody > tr > .track')]
+        .map((track) => [...track.querySelectorAll('rect')])
+        .map((bars) => bars.map((bar) => parseFloat(bar.getAttribute('x'))))"""
     charge, _, children, wait = browser.evaluate(bars)
     assert min(charge) < max(charge) < children[0] < wait[0]
     assert wait[0] == pytest.approx(90, abs=1)
@@ -138,8 +141,8 @@ def test_refusals_retries_and_compensation_are_marked(live: LiveGateway, browser
     shown = show(live, "orders", handle.id)
     for row in (
         r"step charge .*\|.*x.*\| retried", r"  label \d+ .*\|.*#.*\|", r"step book .*\| refused",
-        r"call reserve .*\| declined", r"step refund .*\| compensation", r"run attempt 1 .*\| failed",
-        "failed: 2, refused: 2, retried: 1, compensation: 2",
+        r"call reserve .*\| declined", r"step refund .*\| compensation",
+        r"run attempt 1 .*\| failed", "failed: 2, refused: 2, retried: 1, compensation: 2",
     ):  # fmt: skip
         assert re.search(f"^{row}$", shown, re.MULTILINE), shown
 
@@ -152,7 +155,8 @@ def test_uneventful_steps_are_folded(live: LiveGateway, browser: Page) -> None:
     assert len(labels(browser)) < 20
     assert "step row#601 retried OSError: the bank is busy" in labels(browser)
     closed = "document.querySelector('[aria-label=Timeline] [aria-expanded=false]')"
-    folds = "[...document.querySelectorAll('[aria-expanded=false]')].filter((b) => /steps/.test(b.textContent))"
+    folds = """[...document.querySelectorAll('[aria-expanded=false]')]
+        .filter((button) => /steps/.test(button.textContent))"""
     browser.evaluate(f"for (let all; (all = {folds}).length; ) all[0].click()")
     assert browser.evaluate(f"Boolean({closed})")
     assert len(set(re.findall(r"step row(#\d+)?\n", browser.text()))) == 1_010
@@ -188,3 +192,39 @@ def test_the_list_has_whole_durations_and_waiting_runs(live: LiveGateway, browse
     browser.wait_for("1 run cancelled")
     assert later.info()["state"] == "scheduled"
     assert browser.console_errors == []
+
+
+def test_trimmed_work_says_what_it_has_lost(
+    tmp_path: Path, browser: Page, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It still shows its tags, its ignored starts and the time of its deletion."""
+    monkeypatch.setattr(trimming, "JOBS_FINISHED_MAX", 0)
+    (tmp_path / "trimmed_flows.py").write_text(FLOWS)
+    with live_gateway(tmp_path, '[hooks]\nmodules = ["trimmed_flows"]\n') as live:
+        run = live.client.start_workflow("imports/load", 2, id="7", tags=[MARKUP])
+        job = live.client.submit("labels", "label", "parcel", unique_key="7", unique="1h")
+        until_sync(lambda: run.info().get("is_trimmed") and job.info().get("is_trimmed"))
+        live.client.start_workflow("imports/load", 2, id="7")
+        dashboard = Dashboard(browser, live.api.port)
+        dashboard.open_screen("runs", "(trimmed)")
+        browser.click(str(run.id))
+        browser.wait_for("Trimmed: ")
+        for text in (browser.text(), show(live, "imports", run.id)):
+            for part in (
+                "cluster retention jobs",
+                "1 start with the same id",
+                "kept until",
+                MARKUP,
+            ):
+                assert part in text
+            assert not re.search("^(input|result|timeline)", text, re.MULTILINE | re.IGNORECASE)
+
+        dashboard.open_screen(f"jobs?queue=labels&job={job.id}", "Trimmed: the payload")
+        endpoint = str(live.node.config.listen.client)
+        for text in (
+            browser.evaluate("document.querySelector('.detail').innerText"),
+            run_at(endpoint, "job", "show", "labels", str(job.id)).out,
+        ):
+            assert "cluster retention jobs" in text
+            assert not re.search("^(payload|result)", text, re.MULTILINE | re.IGNORECASE)
+        assert browser.console_errors == browser.failed_requests == []
