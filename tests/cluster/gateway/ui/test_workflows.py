@@ -135,6 +135,19 @@ def test_a_run_on_the_command_line(live: LiveGateway) -> None:
     assert "cancelled" in workflow("wait", "fulfil/c").err
 
 
+def test_the_filter_waiting_selects_suspended_runs(live: LiveGateway) -> None:
+    """It spares a run that starts later. The filter `scheduled` selects both."""
+    waiting = live.client.start_workflow("orders/fulfil", tags=["filtered"]).id
+    later = live.client.submit("orders", "fulfil", None, delay="1h", tags=["filtered"]).id
+    wait_for_decision(live, waiting)
+    endpoint = str(live.node.config.listen.client)
+    for state, expected in (("waiting", [waiting]), ("scheduled", [waiting, later])):
+        flags = ("--state", state, "--tag", "filtered", "--json", "-e", endpoint)
+        assert [job["id"] for job in run("workflow", "list", *flags).json["jobs"]] == expected
+        found = live.api("GET", f"/queues/orders/jobs?state={state}&tag=filtered").json
+        assert [job["id"] for job in found] == expected
+
+
 def test_the_json_of_a_run_is_exact(live: LiveGateway) -> None:
     """Its input keeps a final newline, and a signal keeps all digits."""
     environment = {"TREMULA_ENDPOINTS": str(live.node.config.listen.client)}
