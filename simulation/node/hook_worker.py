@@ -158,7 +158,7 @@ class HookWorker(HookAttachment):
         super().__init__(by_name, _plan_of, executor, keeps_trying=True, name=name)
         self.has_ended = False
         _STARTED_WORKERS.set(_STARTED_WORKERS.get() + 1)
-        self._secret = b"%d" % _STARTED_WORKERS.get()  # a seed must send the same bytes again
+        self.secret = b"%d" % _STARTED_WORKERS.get()  # a seed must send the same bytes again
 
     async def serve(self, client: Client) -> None:
         """Work through one node after another, until it has drained."""

@@ -44,6 +44,8 @@ def on_trio(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_nothing_waits_unseen(seed: int, defaults: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The seed chooses the order of the operations, their functions and their remedies."""
     monkeypatch.setenv("TREMULA_DEFAULTS", defaults)
+    if defaults:  # so that the number of runs settles within half of the month
+        monkeypatch.setenv("TREMULA_KEEP_RUNS", "5d")
     model.run(seed)
 
 
