@@ -147,7 +147,7 @@ def test_the_calls_of_a_busy_key_leave_space_for_idle_keys(monkeypatch: pytest.M
             assert await is_served(client, "idle")
             nursery.cancel_scope.cancel()
 
-    Application().run(scenario)
+    Application(concurrency=4).run(scenario)  # beside a backlog, calls get half of the slots
 
 
 @pytest.mark.parametrize(
