@@ -16,7 +16,7 @@ from uuid import uuid4
 import trio
 import typer
 
-from cluster.core.machine.state import open_state
+from cluster.core.machine.state import connected, open_state
 from pubsub.group_state import job_retention
 from tests.harness.cleanup import scratch_folder
 from tests.harness.processes import RealCluster
@@ -25,7 +25,7 @@ from tremula import Client
 
 APPLICATION = """
 from tremula import job, workflow
-@job("orders")
+@job("mail")
 async def notify(job):
     pass
 @workflow("orders")
@@ -72,7 +72,8 @@ def copy_run(path: Path, run_id: int, copies: int) -> None:
                 )
         state.execute(
             "UPDATE job_queues SET (jobs, ended, bytes) ="
-            " (SELECT count(*), count(*), sum(size_bytes) FROM jobs);"
+            " (SELECT count(*), count(*), coalesce(sum(size_bytes), 0) FROM jobs"
+            " WHERE group_id = job_queues.group_id);"
             "UPDATE job_budget SET (id_bytes, details_bytes) ="
             " (SELECT sum(id_bytes), sum(details_bytes) FROM job_retention)"
         )
@@ -122,7 +123,7 @@ async def fulfil(client: Client) -> int:
 
 
 async def notify(client: Client) -> None:
-    await (await client.submit("orders", "notify")).wait()
+    await (await client.submit("mail", "notify")).wait()
 
 
 async def rate_of(work: Callable[[Client], Awaitable[object]], client: Client, count: int) -> float:
@@ -159,10 +160,14 @@ async def time_searches(client: Client, runs: int) -> None:
         print(f"a search by {kind}: {median(times_ms):.1f} ms, at most {max(times_ms):.1f} ms")
 
 
-async def time_trimming(client: Client, runs: int) -> None:
+async def time_trimming(client: Client, runs: int, path: Path) -> None:
+    def has_journals() -> bool:
+        with connected(path, is_secondary=True) as state:
+            return bool(state.execute("SELECT EXISTS(SELECT 1 FROM workflow_tasks)").get)
+
     await client.request("job.set_budget", [0])
     began, times_ms = perf_counter(), []
-    while (await client.request("job.budget"))["trimmed"] < runs - 1:
+    while (await client.request("job.budget"))["trimmed"] < runs - 1 or has_journals():
         for _ in range(20):
             sent = perf_counter()
             await client.put("probe", b"x")
@@ -179,11 +184,11 @@ async def run(root: Path, runs: int, rounds: int) -> None:
         full = await stack.enter_async_context(serve(root / "full", runs))
         empty = await stack.enter_async_context(serve(root / "empty", 0))
         await time_searches(full, runs)
-        await compare_rates("within the budget", empty, full, rounds)
+        await compare_rates("beside them", empty, full, rounds)
         used = await full.request("job.budget")
         await full.request("job.set_budget", [used["id_bytes"] + used["details_bytes"]])
         await compare_rates("at the budget", empty, full, rounds)
-        await time_trimming(full, runs)
+        await time_trimming(full, runs, root / "full" / "data-a" / "state.db")
 
 
 def main(runs: int = 1_000_000, rounds: int = 5) -> None:

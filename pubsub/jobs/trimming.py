@@ -21,6 +21,8 @@ from tremula.values.rejection import Rejection
 
 _WITH_DETAILS: Final = "job_retention WHERE details_bytes > 0"
 _FREE_IDS: Final = "job_retention WHERE details_bytes = 0 AND NOT holds_id"
+# Trimming frees this fraction of a limit beyond the excess, or each new job would cost an entry.
+_MARGIN: Final = 4096
 _DETAILS: Final = ("job_summaries", "job_ready_times", "job_notes", "job_failures", "job_overrides")
 
 
@@ -53,18 +55,19 @@ def advance(apply: Apply, steady_ms: int) -> int:
         return 0
     count = _shorten_queue(apply)
     budget = job_retention.load_budget(apply.connection)
-    trimmed = _oldest(apply, _WITH_DETAILS, "details_bytes", budget.excess_bytes, steady_ms)
+    margin = budget.bytes_max // _MARGIN
+    trimmed = _oldest(apply, _WITH_DETAILS, "details_bytes", budget.excess_bytes, margin, steady_ms)
     for group_id, job in trimmed:
         _trim(apply, group_id, job)
     excess_bytes = budget.id_bytes - budget.bytes_max
-    deleted = _oldest(apply, _FREE_IDS, "id_bytes", excess_bytes, steady_ms)
+    deleted = _oldest(apply, _FREE_IDS, "id_bytes", excess_bytes, margin, steady_ms)
     for group_id, job in deleted:
         tables.delete(apply.connection, group_id, [job.id])
     return count + len(trimmed) + len(deleted)
 
 
 def _oldest(
-    apply: Apply, source: str, size: str, excess_bytes: int, steady_ms: int
+    apply: Apply, source: str, size: str, excess_bytes: int, margin: int, steady_ms: int
 ) -> list[tuple[int, JobRow]]:
     """Return the first jobs whose promise has ended, as many as free the excess."""
     if excess_bytes <= 0:
@@ -73,7 +76,8 @@ def _oldest(
         f"SELECT id, {size} FROM {source} AND promised_ms <= ? ORDER BY promised_ms, id LIMIT ?",
         (steady_ms, JOBS_TRIMMED_MAX),
     ).fetchall()
-    count = 1 + sum(freed < excess_bytes for freed in accumulate(size for _, size in rows))
+    freed = accumulate(size for _, size in rows)
+    count = 1 + sum(each < excess_bytes + margin for each in freed)
     return _load(apply, [job_id for job_id, _ in rows[:count]])
 
 
@@ -97,7 +101,7 @@ def _shorten_queue(apply: Apply) -> int:
     rows = apply.connection.execute(
         f"SELECT id FROM jobs INDEXED BY jobs_finished WHERE group_id = ? AND {tables.IS_TRIMMABLE}"
         " ORDER BY ended_ms, id LIMIT ?",
-        (group_id, min(excess, 2 * JOBS_TRIMMED_MAX)),
+        (group_id, min(excess + JOBS_FINISHED_MAX // _MARGIN, 2 * JOBS_TRIMMED_MAX)),
     ).fetchall()
     jobs = [job for _, job in _load(apply, [job_id for (job_id,) in rows])]
     deleted = []
