@@ -65,6 +65,14 @@ class JobExtension:
         """Estimate what `on_trimmed` will free."""
         return 0
 
+    def trimmed_headers(self, job_id: int, content_type: str | None) -> dict[str, str] | None:
+        """Return what redaction needs to know of a job that is about to lose its payload."""
+        return None
+
+    def awaits_result(self, job_id: int) -> bool:
+        """Check whether unfinished work may still need the result of a finished job."""
+        return False
+
     def on_trimmed(self, job_id: int) -> None:
         """Delete the details of a finished job."""
 

@@ -51,6 +51,15 @@ def delivery_of(job: Event) -> tuple[Delivery, int]:
     return delivery, coalesced
 
 
+def envelope_of(payload: bytes) -> dict[str, str] | None:
+    """Return the `topic` and any `key` of the event in a job's payload, as headers."""
+    try:
+        event = _unpacked(payload)[0].event
+    except (ValueError, TypeError, RecursionError):  # any client can submit such a job
+        return None
+    return {"topic": event.topic} if event.key is None else {"topic": event.topic, "key": event.key}
+
+
 def _unpacked(payload: bytes) -> tuple[Delivery, int]:
     """Decode `[[event, other fields of the delivery...], coalesced]`, ignoring further items."""
     (event, *fields), coalesced, *_ = msgpack.unpackb(payload, use_list=False, strict_map_key=False)

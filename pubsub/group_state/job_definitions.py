@@ -104,12 +104,12 @@ def defaults_of(connection: apsw.Connection, group_id: int, job_name: str) -> di
     return {} if definition is None else msgpack.unpackb(definition.options)
 
 
-def keeps_of(connection: apsw.Connection, group_id: int, job_name: str | None) -> list[int]:
-    """Return the `keep` of one function, or the different ones of a queue's, in milliseconds."""
+def keeps_of(connection: apsw.Connection, group_id: int, job_name: str | None) -> set[int | None]:
+    """Return the `keep_ms` of one function, or of all of a queue. None stands for no value."""
     found = [find(connection, group_id, job_name)] if job_name else []
     definitions = found or list(of_queue(connection, group_id).values())
     options = (msgpack.unpackb(each.options) for each in definitions if each)
-    return sorted({each[KEEP] for each in options if KEEP in each})
+    return {each.get(KEEP) for each in options}
 
 
 def of_queue(connection: apsw.Connection, group_id: int) -> dict[str, Definition]:

@@ -21,12 +21,15 @@ CREATE INDEX IF NOT EXISTS jobs_finished ON jobs(group_id, ended_ms)
     WHERE {job_tables.IS_TRIMMABLE};
 CREATE TABLE IF NOT EXISTS job_retention(
     id INTEGER PRIMARY KEY,          -- of a job that outlasts its promise, or is trimmed
+    group_id INTEGER NOT NULL,
     promised_ms INTEGER NOT NULL,    -- on the steady clock
     holds_id INTEGER NOT NULL,       -- a run whose id stays reserved after that
     id_bytes INTEGER NOT NULL,       -- an estimate of what trimming leaves
     details_bytes INTEGER NOT NULL   -- and of what it frees; 0 once it is trimmed
 ) STRICT;
 CREATE INDEX IF NOT EXISTS job_retention_details ON job_retention(promised_ms)
+    WHERE details_bytes > 0;
+CREATE INDEX IF NOT EXISTS job_retention_of_queue ON job_retention(group_id, promised_ms)
     WHERE details_bytes > 0;
 CREATE INDEX IF NOT EXISTS job_retention_free_ids ON job_retention(promised_ms)
     WHERE details_bytes = 0 AND NOT holds_id;
@@ -142,7 +145,9 @@ def add(apply: Apply, job_id: int, promised_ms: int, *, holds_id: bool) -> None:
     id_bytes, details_bytes = map(int, execute(_SIZES, (job_id,)).get)
     details_bytes += apply.jobs.details_bytes(job_id)
     row = (job_id, promised_ms, holds_id, id_bytes, details_bytes)
-    execute("INSERT INTO job_retention VALUES(?, ?, ?, ?, ?)", row)
+    execute(
+        "INSERT INTO job_retention SELECT id, group_id, ?2, ?3, ?4, ?5 FROM jobs WHERE id = ?1", row
+    )
     execute(
         "INSERT INTO job_budget VALUES(1, NULL, ?1, ?2) ON CONFLICT"
         " DO UPDATE SET id_bytes = id_bytes + ?1, details_bytes = details_bytes + ?2",
@@ -175,15 +180,17 @@ def explain(connection: apsw.Connection, group: str, name: str | None = None) ->
     if found is None:
         return ""
     group_id, keep_ms = found
+    kept, remedy = format_duration(keep_ms), "use `cluster queue set --keep`"
     if keep_ms == QUEUE_KEEP_MS:
-        declared = job_definitions.keeps_of(connection, group_id, name)
-        if declared:
-            times = " or ".join(map(format_duration, declared))
+        keeps = job_definitions.keeps_of(connection, group_id, name)
+        times = " or ".join(
+            map(format_duration, sorted(each for each in keeps if each is not None))
+        )
+        if times and None not in keeps:
             return f". Finished work is kept for {times}: see the `keep` of its function"
-    remedy = 'set `keep` on its function, or `defaults = "0.9"` in its worker'
-    if keep_ms != QUEUE_KEEP_MS:
-        remedy = "use `cluster queue set --keep`"
+        kept += f" (or by some functions for {times})" if times else ""
+        remedy = 'set `keep` on its function, or `defaults = "0.9"` in its worker'
     return (
-        f". Finished work is kept for {format_duration(keep_ms)}, and a run with an id for 1d from"
-        f" its start. To keep it longer, {remedy}"
+        f". Finished work is kept for {kept}, and a run with an id for 1d from its start."
+        f" To keep it longer, {remedy}"
     )

@@ -11,6 +11,7 @@ from pubsub.group_state.job_tables import COLUMNS, JobRow
 from pubsub.jobs.queues import unknown_queue
 from pubsub.jobs.search import IS_RUN, SqlCondition, condition_of, register_functions
 from pubsub.wall_clock import correction_at
+from tremula.jobs.retention import EXPLICIT_WINDOW
 from tremula.jobs.states import COMPLETED, NAMES, dropped_result_note
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import JOBS_FOUND_MAX, READ_ROWS_MAX
@@ -47,7 +48,7 @@ def show(connection: apsw.Connection, queue: str, job_id: int) -> dict[str, Any]
         "payload": content.payload,
         "content_type": content.content_type,
         "headers": content.headers,
-        "policy": content.policy,
+        "policy": {name: each for name, each in content.policy.items() if name != EXPLICIT_WINDOW},
         "progress": progress,
         "log": log,
         "result": result,
@@ -96,15 +97,15 @@ def listing(
     search = _prepare(connection, queue, filters, access)
     if isinstance(search, Rejection):
         return search
-    rows = search.page(f"group_id, {IS_RUN}, {COLUMNS}", after, min(limit, READ_ROWS_MAX))
+    rows = search.page(f"group_id, {COLUMNS}", after, min(limit, READ_ROWS_MAX))
     offset_ms = correction_at(connection).offset_ms
     return [
         {
             "queue": search.queues[group_id],
             **JobRow(*row).describe(offset_ms),
-            "is_run": bool(run),
+            "is_run": is_run(connection, row[0]),
         }
-        for group_id, run, *row in rows
+        for group_id, *row in rows
     ]
 
 

@@ -9,6 +9,7 @@ from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import COLUMNS, JobRow
 from pubsub.group_state.queue import Queue
 from pubsub.jobs.queues import unknown_queue
+from tremula.jobs.retention import KEEP_SINCE
 from tremula.jobs.states import DEAD, RUNNING
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import JOBS_CHANGED_MAX
@@ -22,8 +23,11 @@ def remove(apply: Apply, queue: Any) -> int | Rejection:
         return unknown_queue(apply.connection, queue)
     connection = apply.connection
     jobs = connection.execute("SELECT jobs FROM job_queues WHERE group_id = ?", (found.id,)).get
+    # No index has the order of ids, so that would examine all of a large queue for each slice.
+    is_large = jobs > JOBS_CHANGED_MAX and apply.version >= KEEP_SINCE
+    order = "state, priority, turn, id" if is_large else "id"
     rows: list[Any] = connection.execute(
-        f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND state != ? ORDER BY id LIMIT ?",
+        f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND state != ? ORDER BY {order} LIMIT ?",
         (found.id, RUNNING, JOBS_CHANGED_MAX),
     ).fetchall()
     chosen = tables.deletable(connection, [JobRow(*row) for row in rows], apply.version)

@@ -31,6 +31,7 @@ from pubsub.jobs.queues import is_full, open_queue
 from tremula.events.event import JOB_SUBMITTED, expand_meta
 from tremula.jobs import unique_keys
 from tremula.jobs.defaults import with_defaults
+from tremula.jobs.retention import EXPLICIT_WINDOW, KEEP_SINCE, WINDOW_HEADER
 from tremula.jobs.states import HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import (
     CANCEL,
@@ -153,6 +154,9 @@ def _submit(
     policy = {each: options[each] for each in _STORED_OPTIONS if options.get(each) is not None}
     if apply.version < WINDOW_KEPT_SINCE:
         policy.pop("unique_ms", None)
+    if headers and WINDOW_HEADER in headers and apply.version >= KEEP_SINCE:
+        policy[EXPLICIT_WINDOW] = True  # a run's restart replaces its headers
+        headers = {each: text for each, text in headers.items() if each != WINDOW_HEADER} or None
     content = SubmittedData(
         payload, content_type, headers, policy, chains.meta_after(apply, delay_ms)
     )

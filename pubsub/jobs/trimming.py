@@ -23,7 +23,7 @@ _WITH_DETAILS: Final = "job_retention WHERE details_bytes > 0"
 _FREE_IDS: Final = "job_retention WHERE details_bytes = 0 AND NOT holds_id"
 # Trimming frees this fraction of a limit beyond the excess, or each new job would cost an entry.
 _MARGIN: Final = 4096
-_DETAILS: Final = ("job_summaries", "job_ready_times", "job_notes", "job_failures", "job_overrides")
+_DETAILS: Final = ("job_summaries", "job_ready_times", "job_failures", "job_overrides")
 
 
 def set_budget(apply: Apply, bytes_max: Any) -> bool | Rejection:
@@ -93,20 +93,31 @@ def _find_overfull(connection: apsw.Connection) -> tuple[int, int] | None:
 
 
 def _shorten_queue(apply: Apply) -> int:
-    """Delete the oldest finished jobs of a queue with too many. Trim those that reserve an id."""
+    """Trim the oldest finished jobs of a queue with too many, first those whose promise has ended.
+
+    A job that is only promised is deleted instead, unless it reserves an id.
+    """
     overfull = _find_overfull(apply.connection)
     if overfull is None:
         return 0
     group_id, excess = overfull
-    rows = apply.connection.execute(
-        f"SELECT id FROM jobs INDEXED BY jobs_finished WHERE group_id = ? AND {tables.IS_TRIMMABLE}"
-        " ORDER BY ended_ms, id LIMIT ?",
-        (group_id, min(excess + JOBS_FINISHED_MAX // _MARGIN, 2 * JOBS_TRIMMED_MAX)),
+    execute = apply.connection.execute
+    count = min(excess + JOBS_FINISHED_MAX // _MARGIN, 2 * JOBS_TRIMMED_MAX)
+    rows = execute(
+        "SELECT id FROM job_retention INDEXED BY job_retention_of_queue WHERE details_bytes > 0"
+        " AND group_id = ? AND promised_ms <= ? ORDER BY promised_ms, id LIMIT ?",
+        (group_id, apply.steady_ms, count),
     ).fetchall()
+    if not rows:
+        rows = execute(
+            "SELECT id FROM jobs INDEXED BY jobs_finished"
+            f" WHERE group_id = ? AND {tables.IS_TRIMMABLE} ORDER BY ended_ms, id LIMIT ?",
+            (group_id, count),
+        ).fetchall()
     jobs = [job for _, job in _load(apply, [job_id for (job_id,) in rows])]
     deleted = []
     for job in jobs:
-        if _reserves_id(apply, job):
+        if _is_charged(apply, job) or _reserves_id(apply, job):
             _trim(apply, group_id, job)
         else:
             deleted.append(job.id)
@@ -114,8 +125,12 @@ def _shorten_queue(apply: Apply) -> int:
     return len(jobs)
 
 
+def _is_charged(apply: Apply, job: JobRow) -> bool:
+    return bool(apply.connection.execute("SELECT 1 FROM job_retention WHERE id = ?", (job.id,)).get)
+
+
 def _reserves_id(apply: Apply, job: JobRow) -> bool:
-    if job.unique_key is None or job_retention.has_freed_id(apply, job.id):
+    if job.unique_key is None:
         return False
     window_ms = job_retention.window_end_ms(
         apply, job.id, tables.summary_of(apply.connection, job.id)
@@ -135,15 +150,21 @@ def _load(apply: Apply, job_ids: list[Any]) -> list[tuple[int, JobRow]]:
 def _trim(apply: Apply, group_id: int, job: JobRow) -> None:
     connection, key = apply.connection, (job.id,)
     query = "SELECT details_bytes FROM job_retention WHERE id = ?"
-    if connection.execute(query, key).get is None:
+    if not _is_charged(apply, job):
         assert job.due_ms is not None, "it has ended, and is not dead"
         job_retention.add(apply, job.id, job.due_ms, holds_id=False)
     connection.execute(f"UPDATE job_budget SET details_bytes = details_bytes - ({query})", key)
     connection.execute("UPDATE job_retention SET details_bytes = 0 WHERE id = ?", key)
     # The content type stays, because it marks a job that is erased or that needs an event's grants.
-    content = tables.summary_of(connection, job.id)._replace(payload=b"", headers=None, policy={})
+    content = tables.summary_of(connection, job.id)
+    headers = apply.jobs.trimmed_headers(job.id, content.content_type)
+    content = content._replace(payload=b"", headers=headers, policy={})
     for table in _DETAILS:
         connection.execute(f"DELETE FROM {table} WHERE id = ?", key)
+    if apply.jobs.awaits_result(job.id):
+        connection.execute("UPDATE job_notes SET log = '' WHERE id = ?", key)
+    else:
+        connection.execute("DELETE FROM job_notes WHERE id = ?", key)
     connection.execute("DELETE FROM job_contents WHERE id = ?", key)  # so that its page is merged
     tables.store_content(connection, job.id, content)
     connection.execute("UPDATE jobs SET size_bytes = 0 WHERE id = ?", key)

@@ -17,6 +17,7 @@ RUN_WINDOW: Final = "1d"  # the default of the option `unique`, for a run with a
 _RUN_WINDOW_MS: Final = 86_400_000
 WINDOW_HEADER: Final = "workflow-unique"
 """Marks a run whose `unique` was chosen, but equals the default that every client sends."""
+EXPLICIT_WINDOW: Final = "has_explicit_unique"  # the same mark in the stored policy
 
 
 def parse_keep(keep: Duration | None, name: str = "keep") -> int | None:
@@ -42,4 +43,5 @@ def with_window(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def has_default_window(policy: Mapping[str, Any], headers: Mapping[str, str] | None) -> bool:
     """Check whether a stored run has got its `unique` from `with_window`."""
-    return policy.get("unique_ms") == _RUN_WINDOW_MS and WINDOW_HEADER not in (headers or ())
+    is_explicit = EXPLICIT_WINDOW in policy or WINDOW_HEADER in (headers or ())  # before version 16
+    return policy.get("unique_ms") == _RUN_WINDOW_MS and not is_explicit

@@ -115,7 +115,7 @@ def _print_wrapped(out: Output, text: str, indent: str) -> None:
         out.line(text)
         return
     text = escape_line(text.expandtabs())
-    width = WIDTH if width_of(text) <= len(text) else WIDTH // 2  # a character may take two cells
+    width = WIDTH // max(map(width_of, f" {text}"))  # a character may take two cells
     for line in textwrap.wrap(text, width, subsequent_indent=indent, break_on_hyphens=False):
         out.line(line)
 

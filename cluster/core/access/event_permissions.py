@@ -76,6 +76,9 @@ def needs_for_job(job: Event) -> Needs:
     """Return the needs for reading the event inside a job that a handler submitted."""
     if job.data[PublishedData.CONTENT_TYPE] != EVENT_TYPE:
         return ()
+    envelope = None if job.data[PublishedData.PAYLOAD] else job.data[PublishedData.HEADERS]
+    if envelope and envelope.get("topic", TRIGGERED) != TRIGGERED:  # the job was trimmed
+        return needs_for_topic(envelope["topic"], envelope.get("key"))
     try:
         return needs_for_event(delivery_of(job)[0].event)
     except ValueError:

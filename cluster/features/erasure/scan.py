@@ -45,6 +45,7 @@ from hooks.vetoes.state import VETOED
 from pubsub import log, retention
 from pubsub.group_state import call_table, dead_letter_copies, job_tables
 from tremula.events.event import ERASED_TEXT, ERASED_TYPE, Event, JobData
+from tremula.jobs.retention import KEEP_SINCE
 from tremula.jobs.unique_keys import has_derived_form
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.keys import ERASURE_SLICE_COST_MAX
@@ -312,6 +313,9 @@ class Slice:
             self._count_copy(size_bytes)
         if unique_key is not None and has_derived_form(unique_key, name):  # a hash of the payload
             execute("UPDATE jobs SET unique_key = NULL WHERE id = ?", (job_id,))
+        if self._apply.version >= KEEP_SINCE:  # a run may have made tags from its data
+            is_run = "EXISTS(SELECT 1 FROM workflow_runs WHERE id = ?1)"
+            execute(f"DELETE FROM job_tags WHERE id = ?1 AND {is_run}", (job_id,))
         execute("UPDATE job_notes SET log = '', result = NULL WHERE id = ?", (job_id,))
         execute("UPDATE job_failures SET error = ?, log = '' WHERE id = ?", (ERASED_TEXT, job_id))
         self._budget -= _CHANGE_COST * (1 + connection.changes())

@@ -149,7 +149,7 @@ def _retry_child(apply: ApplyContext, entry: EntryRow, job_id: int) -> None:
         return
     apply.execute("UPDATE workflow_children SET state = NULL, error = NULL WHERE id = ?", (job_id,))
     found = load_job(apply, job_id)
-    if found is None or found[1].is_trimmed:
+    if found is None:
         lifecycle.end_child(apply, job_id, CANCELLED)
         return
     queue, job = found

@@ -25,6 +25,8 @@ from cluster.features.workflows import (
     table,
 )
 from cluster.features.workflows.table import Task
+from hooks.attempts import job_submission
+from pubsub.group_state import job_tables
 from pubsub.job_extension import CancelRequest, JobExtension
 from tremula.events.event import Event
 from tremula.jobs.options import EVENT_HEADER
@@ -130,6 +132,18 @@ class Runs(JobExtension):
     def details_bytes(self, job_id: int) -> int:
         """Estimate the size of a run's journal."""
         return retention.journal_bytes(self._apply.connection, job_id)
+
+    def trimmed_headers(self, job_id: int, content_type: str | None) -> dict[str, str] | None:
+        """Keep the topic and the key of an event that has become a job."""
+        if content_type != job_submission.EVENT_TYPE:
+            return None
+        payload = job_tables.content_of(self._apply.connection, job_id).payload
+        return job_submission.envelope_of(payload)
+
+    def awaits_result(self, job_id: int) -> bool:
+        """Check for a child that has ended after its parent recorded it as dead."""
+        query = "SELECT state = ? FROM workflow_children WHERE id = ?"
+        return bool(self._apply.execute(query, (DEAD, job_id)).get)
 
     def on_trimmed(self, job_id: int) -> None:
         """Delete the journal of a run."""

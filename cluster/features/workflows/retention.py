@@ -43,7 +43,8 @@ def trim(apply: ApplyContext, run_id: int) -> None:
         " WHERE id = ?",
         (run_id,),
     )
-    if apply.connection.changes():
+    signals = "SELECT EXISTS(SELECT 1 FROM workflow_signals WHERE run = ?)"  # before it has begun
+    if apply.connection.changes() or apply.execute(signals, (run_id,)).get:
         apply.execute("DELETE FROM workflow_run_details WHERE id = ?", (run_id,))
         table.add_task(apply.connection, table.Task.PURGE, run_id, table.ALL_DETAILS)
 

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster
-from tremula import JobContext, Rejected, Run, job, publish, workflow
+from tremula import GiveUp, JobContext, JobFailed, Rejected, Run, job, publish, workflow
 
 pytestmark = pytest.mark.slow
 
@@ -32,9 +32,27 @@ async def greet(context: JobContext) -> str:
     return "sent"
 
 
+@workflow("orders")
+async def daily(run: Run, restarts: int) -> None:
+    if restarts:
+        await run.restart(restarts - 1)
+
+
+@job("bank")
+async def pay(context: JobContext) -> str:
+    if await context.client.get("bank/open") is None:
+        raise GiveUp("closed")
+    return "paid"
+
+
+@workflow("orders")
+async def parent(run: Run) -> Any:
+    return await run.child("pay", pay)
+
+
 def simulate(scenario: Any, **variables: str) -> None:
     with mock.patch.dict(os.environ, variables):
-        SimulatedCluster(1).run(scenario, hooks=[fulfil, brief, greet], nodes=1)
+        SimulatedCluster(1).run(scenario, hooks=[fulfil, brief, greet, daily, parent, pay], nodes=1)
 
 
 def test_a_late_event_charges_no_order_again() -> None:
@@ -56,6 +74,8 @@ def test_a_late_event_charges_no_order_again() -> None:
             assert await charges_after("1m") == 1
             with pytest.raises(Rejected, match="its result was deleted"):
                 await run.wait()
+            with pytest.raises(Rejected, match="the status of run"):
+                await run.status()
             shown = await run.timeline()
             assert (shown["is_trimmed"], shown["entries"], shown["ignored_starts"]) == (True, [], 3)
             (found,) = (await client.hooks.story("pay-42"))["jobs"]
@@ -88,3 +108,39 @@ def test_the_function_or_else_the_project_decides(
                 await client.find_run(brief, "1")
 
     simulate(scenario, **variables)
+
+
+def test_an_explicit_unique_outlasts_a_restart() -> None:
+    """Although it equals the default that clients send."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            for _ in range(2):
+                run = await client.start_workflow(daily, 1, id="report", unique="1d")
+                assert run.is_new
+                await cluster.advance("26h")
+
+    simulate(scenario, TREMULA_DEFAULTS="0.9")
+
+
+def test_a_retried_parent_gets_the_result_of_its_trimmed_child() -> None:
+    """An operator has retried the child first."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            run = await client.start_workflow(parent)
+            with pytest.raises(JobFailed):
+                await run.wait()
+            await client.put("bank/open", "yes")
+            (dead,) = await client.queue("bank").list()
+            child = client.job("bank", dead["id"])
+            await child.retry()
+            await child.wait()
+            budget = await client.request("job.budget")
+            await client.request("job.set_budget", [budget["id_bytes"]])
+            await cluster.advance("3h")
+            assert (await child.info())["is_trimmed"]
+            await run.retry()
+            assert await run.wait() == "paid"
+
+    simulate(scenario, TREMULA_DEFAULTS="0.9")

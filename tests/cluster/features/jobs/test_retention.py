@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgpack
 import pytest
 
-from pubsub.group_state import job_retention
+from cluster.core.access.event_permissions import needs_for_event, needs_for_job
+from hooks.attempts.job_submission import EVENT_TYPE
+from pubsub.group_state import job_retention, job_tables
 from pubsub.jobs import changes, listing, queues, trimming
 from tests.cluster.features.erasure.stored_secret import erase
 from tests.cluster.features.workflows.journal_state import drain, select
 from tests.harness.entries import Driver
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
 from tremula.jobs.retention import with_window
+from tremula.runtime.api.delivery import to_delivery
 from tremula.values.rejection import Rejection
 
 HOUR = 3_600_000
@@ -140,7 +144,7 @@ def test_the_budget_trims_the_oldest_but_nothing_that_is_promised() -> None:
     runs = [cluster.run(str(number)) for number in range(4)]
     waiting, _ = cluster.start("waiting", delay="90d")
     budget = job_retention.load_budget(cluster.driver.connection)
-    cluster.do("job.set_budget", budget.id_bytes + budget.details_bytes // 2)
+    cluster.do("job.set_budget", budget.id_bytes + budget.details_bytes * 6 // 10)
     cluster.wait(23 * HOUR)
     assert cluster.status(*runs) == ["kept"] * 4
     cluster.wait(2 * HOUR)
@@ -193,8 +197,8 @@ def test_the_count_limit_takes_the_oldest_and_frees_no_id(
     job_ids = []
     for finish in (
         lambda: cluster.run("42"),
-        lambda: cluster.job(unique_key="once", unique_ms=HOUR),
-        lambda: cluster.job(unique_key="until it ends"),
+        lambda: cluster.job("undeclared", unique_key="once", unique_ms=HOUR),
+        lambda: cluster.job("undeclared", unique_key="until it ends"),
         cluster.job,
         cluster.job,
     ):
@@ -204,6 +208,31 @@ def test_the_count_limit_takes_the_oldest_and_frees_no_id(
     assert cluster.start("42") == (job_ids[0], False)
     cluster.wait(31 * DAY)
     assert cluster.status(*job_ids) == ["gone"] * 5
+
+
+def test_the_count_limit_spares_what_is_promised(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A day of jobs must not cost an older run the result that 0.8 would keep."""
+    monkeypatch.setattr(trimming, "JOBS_FINISHED_MAX", 2)
+    cluster = Cluster()
+    job_ids = [cluster.run("42"), cluster.job()]
+    cluster.wait(2 * HOUR)
+    job_ids.append(cluster.job())
+    cluster.wait()
+    assert cluster.status(*job_ids) == ["kept", "trimmed", "kept"]
+
+
+def test_a_trimmed_event_needs_the_grants_that_it_needed() -> None:
+    """Its topic and key stay, but not its payload."""
+    cluster = Cluster()
+    revision = cluster.do("publish", "orders.placed", "ann", b"secret")
+    (event,) = (each for each in cluster.driver.events() if each.revision == revision)
+    payload = msgpack.packb([to_delivery(event).to_wire(), 0])
+    job_id, _ = cluster.do("job.submit", "q", "task", payload, EVENT_TYPE)
+    cluster.finish(steps=0)
+    cluster.do("job.set_budget", job_retention.load_budget(cluster.driver.connection).id_bytes)
+    cluster.wait(2 * HOUR)
+    trimmed: Any = job_tables.event_of(cluster.driver.connection, GROUP, job_id)
+    assert (trimmed.payload, needs_for_job(trimmed)) == (b"", needs_for_event(event))
 
 
 def test_entries_of_0_8_still_drop_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -232,12 +261,13 @@ def test_ignored_starts_are_counted() -> None:
 def test_erasing_and_removing_cover_trimmed_runs() -> None:
     """The counters stay right."""
     cluster = Cluster()
-    run = cluster.run("42")
+    run = cluster.run("42", tags=["ann@example.org"])
     cluster.do("job.set_budget", 0)
     cluster.wait(2 * DAY)
     erase(cluster.driver, None, run)
     cluster.wait()
     assert cluster.status(run) == ["trimmed"]
+    assert select(cluster.driver, "count(*) FROM job_tags") == 0
     assert cluster.do("queue.remove", "q") == 0
     cluster.wait()
     assert job_retention.load_budget(cluster.driver.connection) == (0, 0, 0)

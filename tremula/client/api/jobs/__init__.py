@@ -35,7 +35,7 @@ from tremula.client.api.requesting import (
     wait_for,
 )
 from tremula.effects import Effect
-from tremula.errors import JobFailed, Malformed, Timeout, partly_applied_if
+from tremula.errors import JobFailed, Malformed, Rejected, Timeout, partly_applied_if
 from tremula.groups.steps import REQUEST_STEPS_MAX, operation_steps
 from tremula.jobs.functions import Submittable, shows_first_overload
 from tremula.lazy_imports import trio
@@ -162,6 +162,8 @@ class JobHandle(Generic[Result_co]):
         from tremula.values import typed_json
 
         run = await self._requesting.request("workflow.show", [self.queue, self.id, 0, 1], **wait)
+        if run.get("is_trimmed"):
+            raise Rejected("job_trimmed", f"the status of run {self.id} was deleted to save space")
         status = self._value(run.get("status"))
         return None if status is None else raises_malformed(typed_json.decode)(status, kind)
 
