@@ -13,6 +13,7 @@ from pubsub.index.event_query import Filter, MatchPage
 from tremula.events.event import Event
 from tremula.runtime.api.context import Log
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.api.key_reader import KeyReader
 
 if TYPE_CHECKING:
     from hooks.conditions.evaluator import Evaluator
@@ -80,6 +81,9 @@ class ClusterPort(Keys, Protocol):
     is_upgraded: bool
     """Whether the node started on data from a release that wrote no marker files for file
     handlers."""
+
+    fetch_keys: KeyReader
+    """Serves the reads of a hook's store: from the applied state, or after a read barrier."""
 
     @property
     def has_jobs(self) -> bool:

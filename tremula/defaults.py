@@ -18,6 +18,7 @@ _VARIABLES: Final = {
     "strict": "TREMULA_STRICT",
     "retry_after_cleanup": "TREMULA_RETRY_AFTER_CLEANUP",
     "async_concurrency": "TREMULA_ASYNC_CONCURRENCY",
+    "local_reads": "TREMULA_LOCAL_READS",
     "keep_runs": "TREMULA_KEEP_RUNS",
     "keep_jobs": "TREMULA_KEEP_JOBS",
 }
@@ -40,6 +41,7 @@ OPTIONS: Final = {
     "async_concurrency": Option(
         "as if sync", "100", "The limit on concurrent async jobs and runs of a queue."
     ),
+    "local_reads": Option("false", "true", "Whether a hook's store reads the node's own state."),
     "keep_runs": Option("1h or 1d", "30d", "How long a finished run and its id are kept."),
     "keep_jobs": Option("1h", "1d", "How long a finished job is kept."),
 }

@@ -193,6 +193,12 @@ class HooksConfig:
         "This node's limit on concurrent async jobs and runs of a queue. By default it is"
         " `TREMULA_ASYNC_CONCURRENCY`, or else only each handler's `concurrency` limits them.",
     )
+    local_reads: bool | None = setting(
+        boolean,
+        None,
+        "Let a hook's store [read the node's own state](hook-semantics.md#local-reads), without a"
+        " quorum. By default it is `TREMULA_LOCAL_READS`, or else `false`.",
+    )
     keep_runs: str | None = setting(
         string.checked(partial(validate, "keep_runs")),
         None,

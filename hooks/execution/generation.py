@@ -46,7 +46,7 @@ from tremula.runtime.api.context import Clients
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.loading.registry import Registry
 from tremula.runtime.loading.sources import CodeSources
-from tremula.runtime.project import current_variables, setting, to_variables
+from tremula.runtime.project import current_variables, has_local_reads, setting, to_variables
 from tremula.runtime.tasks.callables import is_async
 from tremula.values.encoding import keep_tail
 from tremula.values.hazards import Hazard, log_once
@@ -153,7 +153,7 @@ class Generation:
                 **env.built_in,
             },
         )
-        return PythonRunner(code, env.port.log, self._on_hazard)
+        return PythonRunner(code, env.port.log, self._on_hazard, env.port.fetch_keys)
 
     def _on_hazard(self, hazard: Hazard) -> None:
         assert self._hazards is not None, "handlers run only during `run`"
@@ -341,6 +341,7 @@ class Generation:
                 port,
                 on_hazard=self._on_hazard,
                 strict=setting("strict", to_variables(self.config.declarations)),
+                local_reader=port.fetch_keys if has_local_reads(self._variables()) else None,
             )
             runners |= dict.fromkeys(_IN_HOST, inline)
         return runners

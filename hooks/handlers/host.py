@@ -31,6 +31,7 @@ from hooks.limits import HookLimits
 from tremula.errors import unwrap_single
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Log
+from tremula.runtime.api.key_reader import KeyReader, OnValues
 from tremula.runtime.calls.hazard_reporter import OnHazard
 from tremula.runtime.calls.outcomes import Outcome, Postponed, outcome_from_wire
 from tremula.runtime.loading.plans import FunctionPlan
@@ -68,6 +69,7 @@ class _HostCall(SupervisedCall):
         pool: Pool,
         limits: HookLimits,
         on_hazard: OnHazard,
+        key_reader: KeyReader | None,
     ) -> None:
         super().__init__(request, self._end)
         self.job_id = attempt.delivery.event.revision if attempt.is_job else None
@@ -79,6 +81,7 @@ class _HostCall(SupervisedCall):
         self._safe_until = -inf
         self._caller: OnEnd | None = on_end
         self._on_hazard = on_hazard
+        self._key_reader = key_reader
         self._pool = pool
         self._limits = limits
 
@@ -99,6 +102,12 @@ class _HostCall(SupervisedCall):
 
     def on_hazard(self, hazard: Hazard) -> None:
         self._on_hazard(hazard)
+
+    def read_keys(self, keys: Sequence[str], is_local: bool, done: OnValues) -> None:
+        if self._key_reader is None:
+            return done(None)
+        # A veto rule has no event whose state this node is known to have.
+        self._key_reader(keys, is_local and not self._attempt.delivery.is_proposed, done)
 
     def on_advance(self, successes: Sequence[Any]) -> None:
         """Record the attempts of the series that the child has completed so far."""
@@ -145,8 +154,15 @@ class PythonRunner(Runner, Observer):
     hooks: HookPool
     _jobs: JobPool
 
-    def __init__(self, code: HostCode, log: Log, on_hazard: OnHazard = log_once) -> None:
+    def __init__(
+        self,
+        code: HostCode,
+        log: Log,
+        on_hazard: OnHazard = log_once,
+        key_reader: KeyReader | None = None,
+    ) -> None:
         self.code = code
+        self._key_reader = key_reader
         self._on_hazard = on_hazard
         self._log = log
         self._limits = code.limits
@@ -342,7 +358,9 @@ class PythonRunner(Runner, Observer):
         _, function_id = request.route
         plan = self.code.plan_of(function_id) if is_job else None
         pool = self.hooks if plan is None or plan.placement == "none" else self._jobs
-        call = _HostCall(attempt, request, on_end, pool, self._limits, self._on_hazard)
+        call = _HostCall(
+            attempt, request, on_end, pool, self._limits, self._on_hazard, self._key_reader
+        )
         if plan is not None:
             call.placement = plan.placement
             call.may_move = not plan.is_declared

@@ -10,7 +10,7 @@ another. Their effects are not committed yet, so each call gets the earlier ones
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
@@ -32,6 +32,7 @@ from tremula.jobs.definition import Policy
 from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.api.context import Clients, HookContext, Log
 from tremula.runtime.api.earlier import Earlier, LocalValues, SeriesState
+from tremula.runtime.api.key_reader import KeyReader, OnValues
 from tremula.runtime.calls.attempt import call_async, call_sync
 from tremula.runtime.calls.context import JobContext, attach, context_class
 from tremula.runtime.calls.deadlines import Deadline
@@ -67,7 +68,9 @@ class InlineRunner(Runner):
         *,
         on_hazard: OnHazard = log_once,
         strict: str | None = None,
+        local_reader: KeyReader | None = None,
     ) -> None:
+        self._local_reader = local_reader
         self._on_hazard = on_hazard
         self._strict = strict
         self._keys = keys
@@ -157,11 +160,20 @@ class InlineRunner(Runner):
             else _InlineJobChannel(attempt.job_output, attempt.cancel_signal),
         )
         context.usage.is_strict = self._strict
+        if self._local_reader and not (attempt.is_job or attempt.delivery.is_proposed):
+            context.usage.key_reader = self._read_locally
         outcome = await _in_own_context(_call(function, context, attempt))
         if isinstance(outcome, Failed) and isinstance(outcome.cause, KeyboardInterrupt):
             raise outcome.cause  # this is the user's own process
         self._order.note(context, outcome)
         return within_limits(outcome, self._limits, is_job=isinstance(context, JobContext))
+
+    def _read_locally(self, keys: Sequence[str], is_local: bool, done: OnValues) -> None:
+        """Leave a read that waits to the client, which knows the function's event loop."""
+        if is_local and self._local_reader:
+            self._local_reader(keys, is_local, done)
+        else:
+            done(None)
 
 
 async def _call(function: Function, context: HookContext, attempt: Attempt) -> Outcome:

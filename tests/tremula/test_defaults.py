@@ -20,6 +20,7 @@ OTHER_VALUES = {
     "strict": "true",
     "retry_after_cleanup": "true",
     "async_concurrency": "7",
+    "local_reads": "false",
     "keep_runs": "7d",
     "keep_jobs": "5m",
 }
@@ -112,6 +113,7 @@ def test_the_command_shows_each_value_and_its_source(tmp_path: Path, section: st
         "strict": ("false", "file"),
         "retry_after_cleanup": ("false", "defaults"),
         "async_concurrency": ("7", "TREMULA_ASYNC_CONCURRENCY"),
+        "local_reads": ("true", "defaults"),
         "keep_runs": ("30d", "defaults"),
         "keep_jobs": ("1d", "defaults"),
     }

@@ -15,6 +15,7 @@ WARNING: Final = "warning"  # handler, text
 ADOPTED: Final = "adopted"  # handler
 RECALL: Final = "recall"  # handler
 WAITS: Final = "waits"  # handler, revision, token, next attempt, "retry" or "snooze", delay_ms
+VALUES: Final = "values"  # read id, a value or nil for each key; or nil, which declines the read
 GAVE_UP: Final = "gave_up"  # handler, revision, error, and one of:
 DEAD, SKIPPED, KEY_RETRIED = "dead", "skipped", "key_retried"
 
@@ -23,6 +24,7 @@ HEARTBEAT: Final = "heartbeat"  # stamp, awaits_shutdown
 BEGUN: Final = "begun"
 STALLED: Final = "stalled"  # handlers
 DRAIN: Final = "drain"
+READ: Final = "read"  # read id, keys, is_local
 HAZARD: Final = "hazard"  # handler, function, kind, message
 
 Reason = Literal["invalid", "forbidden", "on_nodes", "owned", "conflict", "limit_exceeded"]

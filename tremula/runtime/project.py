@@ -25,6 +25,7 @@ SETTINGS: Final[Mapping[str, Collection[str]]] = {
     "strict": ("true", "false", *hazards.STRICT_VERSIONS),
     "retry_after_cleanup": ("true", "false"),
     "async_concurrency": frozenset(map(str, range(1, ASYNC_CONCURRENCY_MAX + 1))),
+    "local_reads": ("true", "false"),
     "keep_runs": (),
     "keep_jobs": (),
 }
@@ -77,6 +78,10 @@ def check_settings() -> None:
 def is_declared() -> bool:
     """Return whether the plain defaults replace all guesses."""
     return setting("runtime") == "declared"
+
+
+def has_local_reads(environment: Mapping[str, str] = os.environ) -> bool:
+    return setting("local_reads", environment) == "true"
 
 
 def guesses_preloading() -> bool:

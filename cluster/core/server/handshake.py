@@ -133,6 +133,7 @@ class Handshake:
             "accepts_source": True,
             "accepts_runs_on": True,
             "resumes_workers": True,
+            "serves_workers_reads": True,
             "request_values_max": self.limits.request_values_max,
             **({"traces_outcomes": True} if is_traced else {}),
             **({"ancestors": ancestors} if ancestors else {}),

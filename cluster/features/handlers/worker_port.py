@@ -92,6 +92,12 @@ class WorkerPort:
     def may_read_key(self, key: str) -> bool:
         return self._allows([Need("keys.read", key)])
 
+    def may_read_now(self, keys: Sequence[str]) -> bool:
+        """Check the grants, and that the entries just applied have not changed them. Hot path."""
+        if self._authorizer.current_rights() is not self._authorizer.admitted:
+            return False
+        return self._grants is None or all(map(self.may_read_key, keys))
+
     def may_list_timers(self, handler: str) -> bool:
         connection = self._node.machine.connection
         return self._allows(needs_for_group_pattern(GROUP_PREFIX + handler, connection))

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -46,6 +47,7 @@ from pubsub.group_state.group_tables import load_group
 from tremula.errors import Malformed, NoLeader, Stopping, Timeout, TremulaError
 from tremula.groups import worker_session as messages
 from tremula.protocol import ERROR, EVENTS, OK
+from tremula.runtime.api.key_reader import Values
 from tremula.runtime.runner import protocol
 from tremula.values.arguments import are_counts
 
@@ -53,6 +55,7 @@ _FLUSH_BYTES: Final = 1024 * 1024  # of events; keeps each response far below th
 LEADERLESS_MS: Final = 2_000  # after which a worker is sent away: longer than an election
 MOVE_MS: Final = 400  # of a drain, by when it is known whether the other nodes stop too
 RETURN_MS: Final = 1_000  # for which a vanished worker keeps its snoozes, and is not lost
+_READ_KEYS_MAX: Final = 4_096  # in one report, so that it cannot stall the node
 _ATTEMPT_MAX: Final = 2**31
 _CHECKS_PER_HEARTBEAT: Final = 5
 _SILENT_CHECKS: Final = 7  # counted and not timed, because this node may have been paused
@@ -171,8 +174,17 @@ class WorkerSession:
 
     def receive(self, received: list[Any]) -> None:
         """Handle the messages of one `hooks.report`. Hot path."""
+        keys_left = _READ_KEYS_MAX
         for message in received:
             match message:
+                case [messages.READ, int(read_id), [*keys], bool(is_local), *_]:
+                    keys_left -= len(keys)
+                    if keys_left < 0 or self._caller.is_slow:
+                        self._send((messages.VALUES, read_id, None))
+                    else:
+                        self.port.fetch_keys(
+                            keys, is_local, partial(self._send_values, read_id, keys)
+                        )
                 case [protocol.DONE, int(call_id), outcome, str(output), *_]:
                     self._runner.finish(call_id, outcome, output)
                 case [protocol.DONE, int(call_id), outcome]:
@@ -203,6 +215,12 @@ class WorkerSession:
                     raise Malformed("expected [14, id, outcomes, output] or [15, id]")
                 case [protocol.DONE | messages.HEARTBEAT, *_]:
                     raise Malformed("expected [7, id, outcome, output] or [heartbeat, stamp]")
+
+    def _send_values(self, read_id: int, keys: list[str], values: Values) -> None:
+        """Decline a read that the worker's grants do not cover. Its client then gets the error."""
+        if values is None or self._caller.is_slow or not self.port.may_read_now(keys):
+            return self._send((messages.VALUES, read_id, None))
+        self._send((messages.VALUES, read_id, values), sum(map(len, filter(None, values))))
 
     def warn_of_miss(self, miss: MissedCancel) -> None:
         """Tell the worker once that its hook has tried to cancel another handler's timer."""

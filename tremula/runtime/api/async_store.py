@@ -22,6 +22,10 @@ class AsyncStore(Protocol):
     @overload
     async def get(self, key: str, type: object = ...) -> Any | None: ...
     @overload
+    async def get_many(self, keys: Iterable[str], type: type[T]) -> dict[str, T]: ...
+    @overload
+    async def get_many(self, keys: Iterable[str], type: object = ...) -> dict[str, Any]: ...
+    @overload
     async def range(
         self,
         start: str = "",

@@ -11,7 +11,7 @@ waits at a `Barrier` until they have committed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -23,6 +23,7 @@ from tremula.runtime.api import write_back
 from tremula.runtime.api.client_types import Client
 from tremula.runtime.api.delivery import Delivery, Exchange
 from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
+from tremula.runtime.api.key_reader import KeyReader, Values, read_keys
 from tremula.runtime.api.store import Store
 from tremula.runtime.tasks.callables import ON_ASYNCIO
 from tremula.runtime.tasks.causes import Cause, child_environment
@@ -90,6 +91,7 @@ class Usage:
 
     store: Store | None = None
     barrier: Barrier | None = None
+    key_reader: KeyReader | None = None  # of a hook
     has_client = False
     client_reads = 0  # requests for keys, which no commit validates
     in_workflow = False  # the store belongs to its steps
@@ -169,11 +171,14 @@ class HookContext:
         """Reads and writes keys in a transaction, which commits with the event's completion."""
         if self.usage.store is None:
             values = self.earlier.values
+            # Only the client can wait for earlier effects whose values are unknown.
+            has_reader = self.usage.key_reader and not (values is None and self.earlier.follows)
             self.usage.store = Store(
                 self._ordered_client if values is None else self._plain_client,
                 {} if values is None else values,
                 is_async=self.scope is not None or ON_ASYNCIO.get(),
                 on_writes=self._check_client_reads,
+                reader=self._read_keys if has_reader else None,
             )
         return self.usage.store
 
@@ -187,6 +192,14 @@ class HookContext:
     def _may_call(self) -> bool:
         """Whether `client.call` is no hazard here. Only a plain job has no better form."""
         return self.delivery.is_job and not self.usage.in_workflow
+
+    def _read_keys(self, keys: Sequence[str]) -> Awaitable[Values]:
+        """A write of the client may have gone to another node, so reads after it need a quorum."""
+        usage = self.usage
+        assert usage.key_reader is not None, "the store has checked it"
+        assert usage.store is not None, "it is the caller"
+        is_async = usage.store._is_async
+        return read_keys(usage.key_reader, keys, not usage.has_client, is_async=is_async)
 
     def _note_key_read(self) -> None:
         self.usage.client_reads += 1

@@ -15,7 +15,7 @@ them without an event loop.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, SupportsIndex, TypeVar, overload
 
 from tremula import effects
@@ -27,6 +27,7 @@ from tremula.limits.keys import (
 )
 from tremula.protocol import LINEARIZABLE, range_within
 from tremula.runtime.api.earlier import LocalValues
+from tremula.runtime.api.key_reader import Values
 from tremula.runtime.api.stored_values import StoredValues
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.clock import current_clock
@@ -75,12 +76,15 @@ class Store:
         is_async: bool,
         on_writes: Callable[[], None] | None = None,
         clock: Callable[[], float] | None = None,
+        reader: Callable[[Sequence[str]], Awaitable[Values]] | None = None,
     ) -> None:
         """`known` has current values, which save a request to the cluster.
 
         `on_writes` is called at the end if the store has any. `clock` times the transaction.
+        `reader` reads keys more cheaply than the client, unless it returns None.
         """
         self._client = client
+        self._reader = reader
         self._known = known
         self._is_async = is_async
         self._clock = clock or current_clock()
@@ -116,6 +120,22 @@ class Store:
         if must_fetch:
             finish(self._fetch_key(key))
         return self._values.decode(key, self._current(key), type)
+
+    @overload
+    def get_many(self, keys: Iterable[str], type: type[T]) -> dict[str, T]: ...
+    @overload
+    def get_many(self, keys: Iterable[str], type: object = ...) -> dict[str, Any]: ...
+    def get_many(self, keys: Iterable[str], type: Any = Any) -> dict[str, Any]:
+        """Read several keys as `get` does, with one request, and return those that exist."""
+        if isinstance(keys, str):
+            raise TypeError("keys: expected several keys, got one string")
+        wanted = [effects._text("key", key) for key in keys]
+
+        async def read() -> dict[str, Any]:
+            rows = await self._read_keys(wanted)
+            return {key: self._values.decode(key, value, type) for key, value in rows.items()}
+
+        return self._run(read())
 
     @overload
     def range(
@@ -249,7 +269,9 @@ class Store:
 
     async def _fetch_key(self, key: str) -> None:
         self._fetches += 1
-        self._record_read(key, _value_of(await self._fetch(self._client().get, key)))
+        values = self._reader and await self._reader((key,))
+        value = values[0] if values else _value_of(await self._fetch(self._client().get, key))
+        self._record_read(key, value)
 
     async def _read_keys(self, keys: Iterable[str]) -> dict[str, bytes]:
         """Return the current values of those keys that exist."""
@@ -259,10 +281,13 @@ class Store:
         if missing:
             self._check_read_count(len(missing))
             self._fetches += len(missing)
-            arguments = [[key, LINEARIZABLE] for key in missing]
-            rows = await self._fetch(self._client()._request_all, "get", arguments)
-            for key, row in zip(missing, rows, strict=True):
-                self._record_read(key, None if row is None else bytes(row[1]))
+            values = self._reader and await self._reader(missing)
+            if not values:
+                arguments = [[key, LINEARIZABLE] for key in missing]
+                rows = await self._fetch(self._client()._request_all, "get", arguments)
+                values = [None if row is None else bytes(row[1]) for row in rows]
+            for key, value in zip(missing, values, strict=True):
+                self._record_read(key, value)
         return {key: value for key in keys if (value := self._current(key)) is not None}
 
     async def _read_range(

@@ -18,6 +18,7 @@ socket and the `Board`. To a runner:
     [CANCEL, id, whether to cancel an async function]       set `job.cancelled`
     [STOP, id, whether it is overdue]       interrupt it; if it is alone, STOP_SIGNAL does that
     [RECALL, hook]          end its attempts that wait for an event loop, without an outcome
+    [VALUES, read id, [value or nil, ...] or nil]      nil declines the read
     [START_RUNS]            run the `on=` starters of the workflows
     [EXIT, seconds, last]   run the shut-down callbacks, wait this long for threads, and exit;
                             `last` says that the supervisor is stopping
@@ -31,6 +32,7 @@ From a runner:
     [REPORT, id, text, percent or nil]
     [LOG, id or 0, level, message, fields]
     [HAZARD, id, hazard]
+    [READ, id, read id, [key, ...], whether it may be local]        from a hook's store
     [SPAN, span]            it has ended, and the supervisor exports it
     [NEXT, id, [outcome, ...]]      attempts of a series have succeeded, and the next one is current
     [CUT, id]               no more attempts of the series will start
@@ -61,6 +63,7 @@ READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
 SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK, ONCE, HAZARD, RECALL, SPAN = range(9, 21)
+READ, VALUES = range(21, 23)
 
 
 RouteKey = tuple[str | None, str | None]

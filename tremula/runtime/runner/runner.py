@@ -46,6 +46,7 @@ from tremula.runtime.runner import loops, protocol
 from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.cleanup import Cleanup
 from tremula.runtime.runner.functions import Functions
+from tremula.runtime.runner.key_requests import KeyRequests
 from tremula.runtime.runner.leftovers import has_leftovers, track_asyncio_tasks
 from tremula.runtime.runner.order_watch import OrderWatch
 from tremula.runtime.runner.protocol import AttemptRequest, Board
@@ -77,6 +78,7 @@ class _Runner:
         self._functions = Functions(site, handlers, plans, channel)
         self._cleanup = Cleanup()
         self._channel = channel
+        self._key_requests = KeyRequests(channel)
         self._board = board
         self._threads = Threads()
         self._watch = SeriesWatch()
@@ -131,10 +133,13 @@ class _Runner:
         for message in messages:
             if message[0] == protocol.EXIT:
                 self._exit = message[1:]
+                self._key_requests.close()
                 return
         for kind, *fields in messages:
             if kind == protocol.RUN:
                 self._accept(*fields)
+            elif kind == protocol.VALUES:
+                self._key_requests.on_values(*fields)
             elif kind == protocol.START_RUNS:
                 handlers = self._functions.handlers
                 loops.wait("trio", self._site.start_runs(handlers, self._channel.descriptor))
@@ -179,6 +184,9 @@ class _Runner:
             )
             self._watch.add(series)
         running = self._add(call_id, request, series)
+        # An attempt that is alone occupies the thread that would receive the values.
+        if not is_alone and request.queue is None:
+            running.context.usage.key_reader = partial(self._key_requests.read, call_id)
         # The hook is a group, whose series may pass from an async function to a sync one.
         if running.route != request.route:
             self._threads.is_used = True
@@ -295,8 +303,11 @@ class _Runner:
         with series.lock:
             if not series.advance(running.context.revision, success, took_us):
                 return None
+            key_reader = running.context.usage.key_reader
             del running.context
-            return self._add(running.id, running.request, series)
+            follower = self._add(running.id, running.request, series)
+            follower.context.usage.key_reader = key_reader
+            return follower
 
     def _end(self, running: Running, outcome: Outcome | None) -> Running | None:
         """Report an outcome, and return the next attempt of its series, if any. Hot path."""

@@ -10,10 +10,12 @@ it, and a call is a *suspect* if a process has died while it ran there with othe
 """
 
 from collections.abc import Callable, Hashable, Sequence
+from enum import Enum, auto
 from math import inf
 from typing import Any, Final
 
 from tremula.jobs.definition import Policy
+from tremula.runtime.api.key_reader import OnValues
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.tasks import span_relay
@@ -23,6 +25,18 @@ from tremula.values.hazards import Hazard, log_once
 BLOCKED_LOOP_S: Final = 0.5  # after which the hooks on an event loop count as stalled
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
+
+
+class Fate(Enum):
+    """How a call has left its process. Only the first two come with an outcome."""
+
+    RETURNED = auto()
+    AT_FAULT = auto()  # the process has ended because of it
+    SUSPECTED = auto()  # because of it, or of another
+    INNOCENT = auto()  # because of another call
+    EXPIRED = auto()  # because a lease has ended
+    NOT_STARTED = auto()  # the process did not start
+    TAKEN_BACK = auto()  # before it began
 
 
 class SupervisedCall:
@@ -109,6 +123,10 @@ class SupervisedCall:
 
     def report(self, text: str, percent: int | None) -> None:
         self.output = (self.output + text)[-self.output_max :]
+
+    def read_keys(self, keys: Sequence[str], is_local: bool, done: OnValues) -> None:
+        """Serve or decline a read of a hook's store; see `KeyReader`."""
+        done(None)
 
     def on_hazard(self, hazard: Hazard) -> None:
         """Take a hazard of its function, in any thread."""

@@ -24,7 +24,6 @@ import signal
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from enum import Enum, auto
 from functools import partial
 from itertools import count
 from math import inf
@@ -48,7 +47,7 @@ from tremula.runtime.processes.resources import memory_file, resident_bytes
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Board, RouteKey
 from tremula.runtime.runner.signals import STOP_SIGNAL
-from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
+from tremula.runtime.supervisor.call import CLEANUP_S, Fate, SupervisedCall
 from tremula.runtime.supervisor.keeper import KeeperLink
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
@@ -65,18 +64,6 @@ TAINTED: Final = (
 )
 OVERLAP_ADVICE: Final = "declare @on_shutdown(overlap=True), unless it saves what @on_startup loads"
 _SPARED_NOTE: Final = "a neighbour was stopped, so this process is killed after this job\n"
-
-
-class Fate(Enum):
-    """How a call has left its process. Only the first two come with an outcome."""
-
-    RETURNED = auto()
-    AT_FAULT = auto()  # the process has ended because of it
-    SUSPECTED = auto()  # because of it, or of another
-    INNOCENT = auto()  # because of another call
-    EXPIRED = auto()  # because a lease has ended
-    NOT_STARTED = auto()  # the process did not start
-    TAKEN_BACK = auto()  # before it began
 
 
 class Observer:
@@ -548,14 +535,23 @@ class Child:
                     self._on_done(*fields)
                 elif kind == protocol.NEXT:
                     self._on_next(*fields)
+                elif kind == protocol.READ:
+                    self._on_read(*fields)
                 else:
                     self._on_message(kind, *fields)
+            if self._output:  # attempts wait for these values
+                self._flush()
         except ConnectionError:
             return False
         except (ValueError, TypeError, LookupError) as error:  # a job may write to any descriptor
             self.kill(f"killed after an invalid message to the supervisor: {error!r}")
             return False
         return bool(data)
+
+    def _on_read(self, call_id: int, read_id: int, keys: Sequence[str], is_local: bool) -> None:
+        done = partial(self.send, protocol.VALUES, read_id)
+        call = self.calls.get(call_id)  # a thread may outlast its attempt
+        return done(None) if call is None else call.read_keys(keys, is_local, done)
 
     def _on_message(self, kind: int, *fields: Any) -> None:
         if kind == protocol.READY:

@@ -19,8 +19,8 @@ from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.processes.resources import resident_bytes
 from tremula.runtime.runner.protocol import RECALL
-from tremula.runtime.supervisor.call import SupervisedCall
-from tremula.runtime.supervisor.child import Child, Fate
+from tremula.runtime.supervisor.call import Fate, SupervisedCall
+from tremula.runtime.supervisor.child import Child
 from tremula.runtime.supervisor.loop_watch import LoopWatch
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX

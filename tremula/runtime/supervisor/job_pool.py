@@ -18,8 +18,8 @@ from typing import Final
 import trio
 
 from tremula.runtime.calls.outcomes import Outcome, Postponed
-from tremula.runtime.supervisor.call import SupervisedCall
-from tremula.runtime.supervisor.child import Child, Fate, Observer
+from tremula.runtime.supervisor.call import Fate, SupervisedCall
+from tremula.runtime.supervisor.child import Child, Observer
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.queueing_child import QueueingChild
 from tremula.runtime.supervisor.settings import ProcessLimits

@@ -24,8 +24,8 @@ from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.process_tree import describe_status
-from tremula.runtime.supervisor.call import SupervisedCall
-from tremula.runtime.supervisor.child import Child, Fate, Observer
+from tremula.runtime.supervisor.call import Fate, SupervisedCall
+from tremula.runtime.supervisor.child import Child, Observer
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.tainted import TaintedProcesses
 from tremula.runtime.supervisor.template import START_S_MAX, Template

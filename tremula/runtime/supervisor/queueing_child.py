@@ -14,8 +14,8 @@ from typing import Any, Final
 import trio
 
 from tremula.runtime.runner.protocol import RouteKey
-from tremula.runtime.supervisor.call import SupervisedCall
-from tremula.runtime.supervisor.child import Child, Fate
+from tremula.runtime.supervisor.call import Fate, SupervisedCall
+from tremula.runtime.supervisor.child import Child
 
 QUEUE_S: Final = 0.05
 _MARGIN_S: Final = 0.01  # until the runner's last write to the board is certainly visible

@@ -22,6 +22,7 @@ from cluster.core.config import NodeConfig
 from cluster.core.machine import kv
 from cluster.core.net.network import Network
 from cluster.core.node.hooks import client
+from cluster.core.node.hooks.key_reads import KeyReads
 from cluster.core.node.hooks.reload import HookReload
 from cluster.core.node.local_client import LocalClient
 from cluster.core.node.replica import Replica
@@ -50,6 +51,7 @@ from tremula.protocol import prefix_range
 from tremula.requests.features import load_plugins
 from tremula.runtime.api.context import Clients
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.api.key_reader import KeyReader
 from tremula.runtime.loading.registry import Registry
 from tremula.values import read_sets
 from tremula.values.encoding import shorten
@@ -94,6 +96,8 @@ class HookPort:
         self._config = config
         self._host = host
         self._replica = replica
+        self.key_reads = KeyReads(replica)
+        self.fetch_keys: KeyReader = self.key_reads.read
         self._client = local_client
         self._token = token
         self._reporting: NodeReporter | None = None  # set by `serve`

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import trio
 
 from tremula.client.connection.connector import Endpoint
+from tremula.runtime.api.key_reader import OnValues
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed, outcome_to_wire
@@ -64,6 +65,7 @@ class Session(Protocol):
     def send(self, *message: object) -> None: ...
     def report_begin(self) -> None: ...
     def check_lease(self) -> None: ...
+    def read_keys(self, keys: Sequence[str], is_local: bool, done: OnValues) -> None: ...
 
 
 class HookCall(SupervisedCall):
@@ -117,6 +119,10 @@ class HookCall(SupervisedCall):
     def on_cut(self) -> None:
         self._end_series()
         self.session.send(protocol.CUT, self.attempt_id)
+
+    def read_keys(self, keys: Sequence[str], is_local: bool, done: OnValues) -> None:
+        """Only the node that has sent an attempt is known to have the state at its event."""
+        self.session.read_keys(keys, is_local and self.attempt_id >= 0, done)
 
     def on_hazard(self, hazard: Hazard) -> None:
         self.session.hazards.add(hazard)

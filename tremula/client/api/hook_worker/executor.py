@@ -32,6 +32,7 @@ from tremula.events.ancestry import ClusterId
 from tremula.runtime.api.context import Clients, HookContext
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.earlier import Earlier
+from tremula.runtime.api.key_reader import OnValues
 from tremula.runtime.calls.attempt import Function, call_async, call_sync, log_failure
 from tremula.runtime.calls.context import attach
 from tremula.runtime.calls.deadlines import Deadline
@@ -41,7 +42,7 @@ from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, outcome_t
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.processes.frames import pack
-from tremula.runtime.project import Loop
+from tremula.runtime.project import Loop, has_local_reads
 from tremula.runtime.runner.dispatch import Dispatch
 from tremula.runtime.runner.order_watch import OrderWatch
 from tremula.runtime.supervisor.call import BLOCKED_LOOP_S, SupervisedCall
@@ -157,6 +158,8 @@ class HookExecutor:
         self._loops = loops
         self._clients = clients
         self._nursery = nursery
+        self._pid, self._token = os.getpid(), trio.lowlevel.current_trio_token()
+        self._has_local_reads = has_local_reads()
         self._unreported: dict[SupervisedCall, _Attempt] = {}
         self._threads: set[JobThread] = set()
         self._idle: list[JobThread] = []
@@ -168,7 +171,20 @@ class HookExecutor:
         if call.request.move:
             self._clients.follow(call.request.move)
         self._unreported[call] = _Attempt(call, self._clients)
+        self._unreported[call].context.usage.key_reader = partial(self._read_keys, call)
         self._nursery.start_soon(self._run, self._unreported[call])
+
+    def _read_keys(
+        self, call: SupervisedCall, keys: Sequence[str], may_be_local: bool, done: OnValues
+    ) -> None:
+        """Pass a read from the function's thread to the session. A fork has no such thread."""
+        if os.getpid() != self._pid:
+            return done(None)
+        is_local = may_be_local and self._has_local_reads
+        try:
+            self._token.run_sync_soon(call.read_keys, keys, is_local, done)
+        except trio.RunFinishedError:
+            done(None)
 
     def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
         """Cancel an async function. Nothing can be killed here."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import count
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -35,6 +36,7 @@ from tremula.errors import (
 )
 from tremula.groups import worker_session
 from tremula.groups.worker_session import GROUPS_TOO_OLD, HookRefusal
+from tremula.runtime.api.key_reader import OnValues
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, outcome_to_wire
@@ -93,6 +95,8 @@ class HookSession:
         self._can_continue = False  # whether its attempts may survive it
         self._has_survivors = calls.has_survivors  # of an earlier session
         self._stalled: list[str] = []
+        self._read_ids = count(1)
+        self._reads: dict[int, OnValues] = {}
         self._outbox: list[Message] = []
         self._changed = trio.Event()
 
@@ -138,6 +142,8 @@ class HookSession:
             self.is_over = True
             self.error = error
             self._changed.set()
+            while self._reads:
+                self._reads.popitem()[1](None)
 
     # --- Resumable and Sink ---
 
@@ -180,6 +186,8 @@ class HookSession:
                     self._start_attempt(
                         attempt_id, AttemptRequest(*fields[: len(AttemptRequest._fields)])
                     )
+                case [worker_session.VALUES, read_id, values, *_] if read_id in self._reads:
+                    self._reads.pop(read_id)(values)
                 case [protocol.STOP, attempt_id, *_]:
                     self._calls.stop(partial(HookCall.has_id, attempt_id=attempt_id))
                 case [worker_session.LEASE, stamp, lease_ms, *_]:
@@ -240,6 +248,15 @@ class HookSession:
             request = request._replace(route=(None, request.handler), move=self._calls.move)
             self._calls.start(self, attempt_id, request)
 
+    def read_keys(self, keys: Sequence[str], is_local: bool, done: OnValues) -> None:
+        """A `KeyReader`. The reads of all attempts travel together with the outcomes. Hot path."""
+        is_served = self.link is not None and self.link.node_info.get("serves_workers_reads")
+        if self.is_over or not (is_served and self.attached.is_set()):
+            return done(None)
+        read_id = next(self._read_ids)
+        self._reads[read_id] = done
+        self.send(worker_session.READ, read_id, keys, is_local)
+
     def check_lease(self) -> None:
         if trio.current_time() >= self.lease_until:
             self.end(ConnectionLost("the lease has expired"))
@@ -287,8 +304,14 @@ class HookSession:
         try:
             self.link.send_to_stream(self._stream_id, "hooks.report", messages)
         except LimitExceeded as error:
+            if len(messages) == 1 and messages[0][0] == worker_session.READ:
+                return self._reads.pop(messages[0][1], _ignore)(None)
             for message in messages if len(messages) > 1 else _smaller(messages[0], error):
                 self._report([message])
+
+
+def _ignore(values: object) -> None:
+    pass
 
 
 def _smaller(message: Message, error: LimitExceeded) -> list[Message]:

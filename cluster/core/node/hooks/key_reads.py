@@ -1,0 +1,47 @@
+"""Serve the reads of hooks' stores, on this node and in its workers (docs/adr/0117)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from cluster.core.node.replica import Replica
+from cluster.core.server.faults import is_storage_failure
+from tremula.runtime.api.key_reader import OnValues, Values
+
+_VALUES_BYTES_MAX: Final = 256 * 1024  # the client port has flow control for larger reads
+
+
+class KeyReads:
+    """Its `read` is a `KeyReader`."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.count: Callable[[str, int], None] = lambda name, keys: None  # set by the server
+        self._replica = replica
+
+    def read(self, keys: Sequence[str], is_local: bool, done: OnValues) -> None:
+        """Hot path."""
+        engine = self._replica.engine
+        if engine is None or not all(type(key) is str for key in keys):
+            return done(None)
+        self.count("reads_local" if is_local else "reads_linearizable", len(keys))
+        if is_local:
+            done(self._values_of(keys))
+        else:
+            engine.read(lambda error: done(None if error else self._values_of(keys)))
+
+    def _values_of(self, keys: Sequence[str]) -> Values:
+        get, bytes_left = self._replica.machine.get, _VALUES_BYTES_MAX
+        values: list[bytes | None] = []
+        for key in keys:
+            try:
+                row = get(key)
+            except Exception as error:
+                if not is_storage_failure(error):
+                    raise
+                return None  # the client port meets it too, and starts the repair
+            values.append(value := None if row is None else row.value)
+            bytes_left -= len(value or b"")
+            if bytes_left < 0:
+                return None
+        return values
