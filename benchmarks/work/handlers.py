@@ -29,6 +29,16 @@ def add(context: HookContext) -> int:
     return _increment(context, f"sums/{context.key}")
 
 
+@hook("checkout")
+def checkout(context: HookContext) -> None:
+    """Only one of its four reads can be predicted."""
+    store, order = context.store, context.revision
+    assert store.get(f"orders/{order}", int) is None
+    cents = sum(store.get(f"prices/{order}/{line}", int) or 100 for line in range(2))
+    store.put(f"orders/{order}", cents)
+    _increment(context, f"spent/{context.key}")
+
+
 @job("jobs", concurrency=16)
 def empty_job(context: JobContext) -> None:
     pass

@@ -9,13 +9,15 @@ from benchmarks.workers import ON_NODES, open_cluster
 from tests.harness.cleanup import scratch_folder
 from tremula import TrioClient, publish
 
-WORKLOADS: Final = {"host-hook": "empty", "host-total": "total", "host-call": "add"}  # handlers
+WORKLOADS: Final = {  # their handlers
+    "host-hook": "empty", "host-total": "total", "host-checkout": "checkout", "host-call": "add",
+}  # fmt: skip
 BATCH: Final = 50  # on one key, so that they run as one series
 ROUNDS: Final = 8
 CODE: Final = f"""
 import json, time
 from benchmarks.work.counter import WorkCounter
-from benchmarks.work.handlers import add, empty, total
+from benchmarks.work.handlers import add, checkout, empty, total
 from tremula import hook, on_startup, put
 counter = WorkCounter()
 @on_startup

@@ -61,6 +61,7 @@ WORKLOADS: Final = {
     "put": Workload(put_keys, None, 10),
     "hook": Workload(partial(publish_events, "empty"), handlers.empty, 10),
     "total": Workload(partial(publish_events, "total"), handlers.total, 5, HAS_STORE),
+    "checkout": Workload(partial(publish_events, "checkout"), handlers.checkout, 5, HAS_STORE),
     "contended": Workload(
         partial(publish_events, "shared"), handlers.shared, 5, HAS_STORE, settles=True
     ),

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from math import inf
 from typing import Any
 
@@ -31,6 +32,7 @@ from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.supervisor.call import SupervisedCall
 
 Handle = Callable[[AttemptRequest, Delivery], Awaitable[Outcome]]
+CURRENT_CALL: ContextVar[SupervisedCall] = ContextVar("current_call")  # for a `Handle`
 _STARTED_WORKERS = trio.lowlevel.RunVar[int]("started_workers", 0)
 
 log.addHandler(logging.NullHandler())  # lost nodes are expected, and the trace has the faults
@@ -71,6 +73,7 @@ class _TaskExecutor:
 
     async def _run(self, call: SupervisedCall) -> None:
         outcome = None
+        CURRENT_CALL.set(call)
         with self._scopes[call]:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._kill_after_lease, call)

@@ -166,6 +166,7 @@ class Machine:
         self.registry: Registry | None = None
         self.options: Options | None = None  # the source of some configuration settings
         self.labels: Mapping[str, str] = {}
+        self.has_local_reads = False
         self.handlers = ""  # permanent tables of its configuration file
         self._hooks: str | None = None  # tables set by `rewrite_hooks`
         self.frozen_until_s = 0.0  # the end of its last freeze
@@ -393,6 +394,7 @@ class Machine:
         cluster = f"join = [{joins}]" if self._joins else f"peers = [{peers}]"
         ttl_ms = self.options.member_ttl_ms if self.options else 10_000
         labels = ", ".join(f"{json.dumps(k)} = {json.dumps(v)}" for k, v in self.labels.items())
+        hooks = "[hooks]\nlocal_reads = true\n" if self.has_local_reads else ""
         return (
             f'[node]\nname = "{self.name}"\ndata_dir = "data"\n'
             f"labels = {{{labels}}}\n"
@@ -404,7 +406,7 @@ class Machine:
             f"[limits.hooks]\nmember_ttl_ms = {ttl_ms}\nkeepalive_ms = {ttl_ms // 4}\n"
             f"lease_margin_ms = {max(ttl_ms // 10, 500)}\nwebhook_idle_ms = {ttl_ms // 40}\n"
             "disabled_retention_ms = 300\n"
-            f"{self.handlers}{self._hooks or ''}"
+            f"{hooks}{self.handlers}{self._hooks or ''}"
         )
 
 

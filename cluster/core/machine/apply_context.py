@@ -33,6 +33,7 @@ from tremula.events.key_changes import KeyChange
 from tremula.limits.keys import QUOTA_OVERHEAD_BYTES
 from tremula.values.rejection import Rejection
 
+_ABSENT_KEY_CHARS_MAX: Final = 256
 _HISTORY_COUNTED_SINCE: Final = 14  # entry version
 ROWS_MAX: Final = 16_384
 ROW_VALUE_BYTES_MAX: Final = 1024
@@ -77,10 +78,32 @@ class ApplyContext(Apply):
     """
 
     __slots__ = (
-        "alarms", "capture", "compared_keys", "deferred", "execute", "gate", "history",
-        "is_prepaid", "is_published", "is_result_needed", "key_changes", "key_event_bytes",
-        "last_check", "members", "next_client_id", "operation", "own_leases_only", "payer",
-        "quotas", "rows", "run_request", "sessions", "states", "term", "undo",
+        "absent_keys",
+        "alarms",
+        "capture",
+        "compared_keys",
+        "deferred",
+        "execute",
+        "gate",
+        "history",
+        "is_prepaid",
+        "is_published",
+        "is_result_needed",
+        "key_changes",
+        "key_event_bytes",
+        "last_check",
+        "members",
+        "next_client_id",
+        "operation",
+        "own_leases_only",
+        "payer",
+        "quotas",
+        "rows",
+        "run_request",
+        "sessions",
+        "states",
+        "term",
+        "undo",
     )  # fmt: skip
 
     def __init__(
@@ -93,6 +116,7 @@ class ApplyContext(Apply):
         self.sessions = sessions
         self.execute: Callable[..., Any] = connection.cursor().execute
         self.rows: dict[str, StoredRow] = {}
+        self.absent_keys: set[str] = set()  # known to have no row; a cache like `rows`
         self.is_result_needed = True  # the result of the current operation is returned to a client
         self.own_leases_only = False  # the actor of the current operation lacks `leases.manage`
         self.correction = correction_at(connection)
@@ -172,6 +196,13 @@ class ApplyContext(Apply):
             rows.clear()  # evicting only the oldest would cost each put a search
         rows[key] = row
 
+    def cache_absence(self, key: str) -> None:
+        """Remember that a key has no row, because a transaction often creates it next. Hot path."""
+        if len(self.absent_keys) >= ROWS_MAX:
+            self.absent_keys.clear()
+        if len(key) <= _ABSENT_KEY_CHARS_MAX:
+            self.absent_keys.add(key)
+
     def count_written_rows(self) -> int:
         """Return the connection's count of changes, to see later whether an operation has written.
 
@@ -225,6 +256,7 @@ class ApplyContext(Apply):
                 each()
             self.deferred.roll_back(deferred, self.revision)
             self.rows.clear()
+            self.absent_keys.clear()
             while self.key_changes and self.key_changes[-1][1].revision > self.revision:
                 self.key_changes.pop()
             self.history = self.history and Recorder.load(self.connection)

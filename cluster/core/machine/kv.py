@@ -149,11 +149,14 @@ def get_cached(apply: ApplyContext, key: str, expired_until_ms: int) -> KeyRow |
     """Return the row of an unexpired key, from the cache if possible. Hot path."""
     stored = apply.rows.get(key)
     if stored is None:
+        if key in apply.absent_keys:
+            return None
         try:
             stored = apply.execute(_SELECT_STORED, (key,)).get
         except apsw.Error as error:
             raise storage_error(apply.connection.filename, error) from error
         if stored is None:
+            apply.cache_absence(key)
             return None
         apply.cache_row(key, stored)
     _, create_revision, mod_revision, version, expires_ms, lease, value = stored
@@ -243,11 +246,11 @@ def count(
         raise storage_error(connection.filename, error) from error
 
 
-def stored_bytes(connection: apsw.Connection, keys: Iterable[str]) -> int:
-    """Return the size of the values of some keys, without reading the values."""
-    query = "SELECT length(value) FROM kv WHERE key = ?"
+def stored_sizes(connection: apsw.Connection, keys: Iterable[str]) -> dict[str, int]:
+    """Return the size of the value of each key that has a row, without reading the values."""
+    query = "SELECT key, length(value) FROM kv WHERE key = ?"
     try:
-        return sum(row[0] for row in connection.executemany(query, zip(keys)))
+        return dict(connection.executemany(query, zip(keys)))
     except apsw.Error as error:
         raise storage_error(connection.filename, error) from error
 
@@ -298,7 +301,7 @@ def store(
     """
     row, history = apply.rows.get(key), apply.history
     is_fed = apply.fed_prefixes and key.startswith(apply.fed_prefixes)
-    if row is None:
+    if row is None and key not in apply.absent_keys:
         select = _SELECT_STORED if is_fed or history is not None else _SELECT_WITHOUT_VALUE
         row = apply.execute(select, (key,)).get
     is_kept = keep_ttl and row is not None and not _is_expired(apply, row[EXPIRES_MS])
@@ -328,6 +331,7 @@ def store(
             (key, revision, revision, expires_ms, value),
         )
         row_id = apply.connection.last_insert_rowid()
+        apply.absent_keys.discard(key)
     else:
         row_id, create_revision, previous_revision, version, _, old_lease = row[:VALUE]
         if expected is not None and expected != previous_revision:

@@ -503,7 +503,7 @@ class Machine:
         return result
 
     def _replaced_bytes(self, operations: Any) -> int:
-        return replaced_bytes(self.connection, operations, self._apply.version, self._apply.rows)
+        return replaced_bytes(self.connection, operations, self._apply.version, self._apply)
 
     def _run_nested(self, name: str, args: Any) -> Any:
         """Apply a handler's effect inside the current checkpoint."""

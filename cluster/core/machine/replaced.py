@@ -7,13 +7,12 @@ first argument of a put, a delete or an increment is its key, and a compare is `
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 import apsw
 
 from cluster.core.machine import kv
-from cluster.core.machine.apply_context import StoredRow
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.nesting import contents
 from cluster.core.machine.operations import VERSION
 from cluster.core.machine.plugins import plugins
@@ -37,14 +36,14 @@ def replaced_bytes(
     connection: apsw.Connection,
     operations: Any,
     version: int = VERSION,
-    cached: Mapping[str, StoredRow] = {},
+    cache: ApplyContext | None = None,
 ) -> int:
     """Return the size of the values that `[name, arguments]` pairs overwrite, delete or compare.
 
     Both branches of a transaction count, and each key counts once. A range that `kv.check`
     validates counts with the size that it declares. Arguments of a wrong shape count as nothing.
-    Older entry versions count neither increments nor `kv.check`. The `cached` keys need no query.
-    Hot path.
+    Older entry versions count neither increments nor `kv.check`. The keys in `cache` need no
+    query, and it learns which others are absent. Hot path.
     """
     keys: list[Any] = []
     size = 0
@@ -67,10 +66,18 @@ def replaced_bytes(
         elif name == "delayed.cancel" and args and is_count(args[0]):
             size += delayed.size_of(connection, args[0]) or 0
     distinct = {key for key in keys if type(key) is str}
-    known = cached.keys() & distinct
-    size += sum([len(cached[key][-1]) for key in known])
-    size += kv.stored_bytes(connection, distinct - known)
-    return size + overhead_bytes(connection, distinct)
+    return size + _stored_bytes(connection, distinct, cache) + overhead_bytes(connection, distinct)
+
+
+def _stored_bytes(connection: apsw.Connection, keys: set[str], cache: ApplyContext | None) -> int:
+    if cache is None:
+        return sum(kv.stored_sizes(connection, keys).values())
+    known = cache.rows.keys() & keys
+    unknown = keys - known - cache.absent_keys
+    sizes = kv.stored_sizes(connection, unknown)
+    for key in unknown - sizes.keys():
+        cache.cache_absence(key)
+    return sum([len(cache.rows[key][-1]) for key in known]) + sum(sizes.values())
 
 
 def overhead_bytes(connection: apsw.Connection, keys: set[str] | None = None) -> int:

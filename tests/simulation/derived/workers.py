@@ -5,7 +5,7 @@ from typing import Any
 
 import trio
 
-from simulation.node.hook_worker import HookWorker
+from simulation.node.hook_worker import CURRENT_CALL, HookWorker
 from tremula import HookContext
 from tremula.client import Client
 from tremula.runtime.api.delivery import Delivery
@@ -14,15 +14,16 @@ from tremula.runtime.calls.attempt import call_async
 from tremula.runtime.calls.deadlines import Deadline
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.worker_hooks import find_hooks
+from tremula.runtime.project import has_local_reads
 from tremula.runtime.runner.protocol import AttemptRequest
 
 
 class Worker(HookWorker):
-    """Its hooks use the client of its session."""
+    """Its hooks use the client of its session, unless another one is given."""
 
-    def __init__(self, module: ModuleType) -> None:
+    def __init__(self, module: ModuleType, client: Client | None = None) -> None:
         self._handlers = find_hooks([module])
-        self._client: Client | None = None
+        self._client = self._own_client = client
         declarations: list[Any] = [each[0].declaration for each in self._handlers.values()]
         super().__init__(declarations, self._handle)
 
@@ -33,7 +34,7 @@ class Worker(HookWorker):
         return self.is_ready and not any(self.standby.values())
 
     async def serve(self, client: Client) -> None:
-        self._client = client
+        self._client = self._own_client or client
         await super().serve(client)
 
     def leave_node(self) -> None:
@@ -62,5 +63,7 @@ class Worker(HookWorker):
             is_batch=request.is_batch,
             earlier=Earlier(request.follows, request.values),
         )
+        read_keys, is_local = CURRENT_CALL.get().read_keys, has_local_reads()
+        context.usage.key_reader = lambda keys, may, done: read_keys(keys, may and is_local, done)
         function = self._handlers[request.handler][-1 if delivery.is_reset else 0].function
         return await deadline.under_trio(call_async(function, context), context, "")

@@ -69,6 +69,7 @@ TWIN_PROBABILITY: Final = 0.25  # that two callers use one idempotency key at th
 BURST: Final = 10  # programs that are published in each round
 WRITES: Final = 4  # by the client, while the programs of a burst run
 WRITE_PAUSE_S: Final = 0.05
+LOCAL_READS_PROBABILITY: Final = 0.5
 SLOW_PROBABILITY: Final = 0.1
 SLOW_S: Final = 0.1
 PROBE: Final = "probe"  # the event key of the slow probe; QUICK and STUCK are those of the others
@@ -110,9 +111,11 @@ class Programs(ClientsWorkload):
         self._timers = TimersModel()
         self.models = [self.calls, self._timers]
         self._misrouted: list[int] = []
+        self._has_local_reads = random.random() < LOCAL_READS_PROBABILITY
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""
+        machine.has_local_reads = self._has_local_reads
         common: dict[str, Any] = {"start": "earliest", "retry_count": 10}
         for name, options in (HANDLERS | {CHAINED: {"partitions": 1}}).items():
             declare = hook(programs.TOPICS + name, name=name, **common, **options)
