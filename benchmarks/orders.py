@@ -94,10 +94,13 @@ async def tremula_rate(client: TrioClient) -> float:
     before, began = await client.count(prefix="orders/"), time.monotonic()
     for start in range(0, BACKLOG, BATCH):
         first, _ = await client.publish_batch(events[start : start + BATCH])
+
+    async def is_complete() -> bool:
+        return await client.count(prefix="orders/") == before + BACKLOG
+
     await wait_handled(client, "checkout", first + BATCH - 1)
-    took_s = time.monotonic() - began
-    assert await client.count(prefix="orders/") == before + BACKLOG
-    return BACKLOG / took_s
+    await until(is_complete)
+    return BACKLOG / (time.monotonic() - began)
 
 
 def check_out_in_sql(url: str, orders: list[Order]) -> None:
