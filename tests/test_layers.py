@@ -70,7 +70,7 @@ IO_MODULES = {
     "hooks/workers": "runner service survivors",
     "tremula": "clocks defaults lazy_imports pytest_plugin",
     "tremula/records": "tuples",  # converts UUIDs
-    "tremula/runtime/api": "context decorators",
+    "tremula/runtime/api": "context decorators key_reader",
     "tremula/runtime/loading": "saved_code worker_modules",
     "tremula/runtime": "project",
     "tremula/jobs": "definition",  # logs a warning

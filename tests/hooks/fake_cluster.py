@@ -258,6 +258,9 @@ class FakePort:
     def slow_nodes(self) -> set[str]:
         return self.cluster.slow_nodes
 
+    def fetch_keys(self, keys: Sequence[str], is_local: bool, done: Callable[..., None]) -> None:
+        done(None)
+
     async def read_keys(
         self, selectors: Sequence[tuple[str, bool]], keys_max: int, bytes_max: int
     ) -> list[list[tuple[str, bytes]]] | None:

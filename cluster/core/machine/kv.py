@@ -246,15 +246,6 @@ def count(
         raise storage_error(connection.filename, error) from error
 
 
-def stored_sizes(connection: apsw.Connection, keys: Iterable[str]) -> dict[str, int]:
-    """Return the size of the value of each key that has a row, without reading the values."""
-    query = "SELECT key, length(value) FROM kv WHERE key = ?"
-    try:
-        return dict(connection.executemany(query, zip(keys)))
-    except apsw.Error as error:
-        raise storage_error(connection.filename, error) from error
-
-
 def next_expiry(connection: apsw.Connection) -> int | None:
     """Return when the next key expires, on the steady clock, or None."""
     try:
@@ -299,7 +290,8 @@ def store(
 
     With `keep_ttl`, `ttl_ms` and `lease` apply only to a new key. Any other keeps its own.
     """
-    row, history = apply.rows.get(key), apply.history
+    row: Any = apply.rows.get(key)
+    history = apply.history
     is_fed = apply.fed_prefixes and key.startswith(apply.fed_prefixes)
     if row is None and key not in apply.absent_keys:
         select = _SELECT_STORED if is_fed or history is not None else _SELECT_WITHOUT_VALUE

@@ -7,12 +7,13 @@ first argument of a put, a delete or an increment is its key, and a compare is `
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import apsw
 
-from cluster.core.machine import kv
 from cluster.core.machine.apply_context import ApplyContext
+from cluster.core.machine.corruption import storage_error
 from cluster.core.machine.nesting import contents
 from cluster.core.machine.operations import VERSION
 from cluster.core.machine.plugins import plugins
@@ -71,13 +72,22 @@ def replaced_bytes(
 
 def _stored_bytes(connection: apsw.Connection, keys: set[str], cache: ApplyContext | None) -> int:
     if cache is None:
-        return sum(kv.stored_sizes(connection, keys).values())
+        return sum(_stored_sizes(connection, keys).values())
     known = cache.rows.keys() & keys
     unknown = keys - known - cache.absent_keys
-    sizes = kv.stored_sizes(connection, unknown)
+    sizes = _stored_sizes(connection, unknown)
     for key in unknown - sizes.keys():
         cache.cache_absence(key)
     return sum([len(cache.rows[key][-1]) for key in known]) + sum(sizes.values())
+
+
+def _stored_sizes(connection: apsw.Connection, keys: Iterable[str]) -> dict[str, int]:
+    """Return the size of the value of each key that has a row, without reading the values."""
+    query = "SELECT key, length(value) FROM kv WHERE key = ?"
+    try:
+        return dict(connection.executemany(query, zip(keys)))
+    except apsw.Error as error:
+        raise storage_error(connection.filename, error) from error
 
 
 def overhead_bytes(connection: apsw.Connection, keys: set[str] | None = None) -> int:

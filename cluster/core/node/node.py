@@ -268,7 +268,6 @@ class Node:
         )
         self.server = self.certificates.server = self._make_server()
         self.client.delays = self.server.delays
-        self.hooks.key_reads.count = self.server.counts.add
         self.client.entry_version = lambda: self.machine.entry_version
         self._trust_local_tokens(self.server.admission)
         index = self.replica.start_index()

@@ -87,7 +87,7 @@ LIVENESS_MUTANTS = [
         "counts 1 losses", pinned=losing("pause", "overlap"),
     ),
     Mutant(
-        edit("a_suspected_death_is_no_loss", lost_workers._release, "losses + 1", "losses"),
+        edit("a_suspected_death_is_no_loss", lost_workers._release, "= losses + 1", "= losses"),
         "counts 0 losses", pinned=losing("kill", "overlap"),
     ),
 ]  # fmt: skip

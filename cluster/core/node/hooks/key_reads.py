@@ -16,7 +16,7 @@ class KeyReads:
     """Its `read` is a `KeyReader`."""
 
     def __init__(self, replica: Replica) -> None:
-        self.count: Callable[[str, int], None] = lambda name, keys: None  # set by the server
+        self.count: Callable[[str, int], None] = lambda name, keys: None  # set by a plugin
         self._replica = replica
 
     def read(self, keys: Sequence[str], is_local: bool, done: OnValues) -> None:

@@ -133,7 +133,7 @@ def test_the_async_types_have_the_same_methods() -> None:
     for real, declared in (Store, AsyncStore), (StoreCollection, AsyncStoreCollection):
         names = {name for name in vars(real) if name[0] != "_"}
         assert names == {name for name in vars(declared) if name[0] != "_"}
-        for name in names - {"records", "get", "range"}:  # a property, and overloads
+        for name in names - {"records", "get", "get_many", "range"}:  # a property, and overloads
             first, second = (inspect.signature(vars(each)[name]) for each in (real, declared))
             assert first.parameters == second.parameters
 
