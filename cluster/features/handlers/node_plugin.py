@@ -33,7 +33,7 @@ from tremula.protocol import CALL
 
 def _install(node: Node) -> None:
     assert node.server is not None, "the node has a state"
-    node.hooks.key_reads.count = node.server.counts.add
+    node.hooks.key_reads.server = node.server
     sessions = WorkerSessions(node, node.server)
     node.server.dispatcher.waiters["hooks.attach"] = sessions
     node.hooks.while_stopping.append(sessions.stop)

@@ -5,7 +5,7 @@ from typing import Any
 
 import trio
 
-from tremula import Forbidden, hook
+from tremula import Forbidden, LimitExceeded, TremulaError, hook
 
 
 def _sizes(found: dict[str, bytes]) -> dict[str, int]:
@@ -32,7 +32,21 @@ async def read_trio(context: Any, keys: list[str]) -> object:
     return _sizes(await context.store.get_many(keys, bytes))
 
 
+@hook("read.giant")
+def read_giant(context: Any) -> object:
+    try:
+        return context.store.get("open/" + "k" * 20_000_000)
+    except LimitExceeded:
+        return "refused"
+
+
 @hook("read.own")
 def read_own(context: Any, key: str) -> object:
     context.client.put(key, "written")
     return context.store.get(key)
+
+
+@hook("read.damaged", loop="asyncio")
+async def read_damaged(context: Any, keys: list[str]) -> object:
+    found = await asyncio.gather(*map(context.store.get, keys), return_exceptions=True)
+    return ["fault" if isinstance(each, TremulaError) else each for each in found]

@@ -2,12 +2,15 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import uuid4
 
 import pytest
+import trio
 
 from tests.harness.cli_node import running_node
+from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tests.hooks.execution.transactions import readers
@@ -48,7 +51,7 @@ def site(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sit
             variables = {"TREMULA_TOKEN": token, "TREMULA_LOCAL_READS": local}
             worker = WorkerProcess(address, folder, *SUPERVISED, readers.__name__, **variables)
             stack.enter_context(worker).wait_for(HOOKS_READY)
-        until_sync(lambda: len(client.hooks.list()) == 4)
+        until_sync(lambda: len(client.hooks.list()) == 6)
         yield Site(nodes[0], client, place, local == "true")
 
 
@@ -78,8 +81,33 @@ def test_a_read_after_a_write_of_the_client_is_not_local(site: Site) -> None:
     assert site.count_local_reads() == before
 
 
+def test_a_giant_key_is_refused(site: Site) -> None:
+    """On the channel, it would end the process of all hooks."""
+    assert site.call("read_giant", None) == "refused"
+
+
 def test_a_worker_needs_the_grant_for_each_key(site: Site) -> None:
     """It gets the same error as from its client."""
     site.client.put("secret", "hidden")
     expected = "forbidden" if site.place == "worker" else {"secret": 6}
     assert site.call("read_sync", ["open/absent", "secret"]) == expected
+
+
+async def test_a_damaged_page_loses_no_applied_write(tmp_path: Path) -> None:
+    """SQLite rolls back what the node has applied since its last commit."""
+    settings = f'[hooks]\nmodules = ["{readers.__name__}"]\n'
+    async with RealCluster(tmp_path, "a", settings=settings) as cluster:
+        async with cluster.client() as client:
+            await client.put("victim", bytes(20_000) + b"MARK" + bytes(20_000))
+        await cluster.stop("a")
+        await cluster.start("a")
+        async with cluster.client() as client:
+            await client.call("read_damaged", [], key="first")
+            async with await trio.open_file(
+                cluster.nodes["a"].data_dir / "state.db", "r+b"
+            ) as file:
+                await file.seek((await file.read()).index(b"MARK"))
+                await file.write(b"mark")
+            await client.put("fresh", "value")
+            assert await client.call("read_damaged", ["victim", "fresh"]) == ["fault", "value"]
+        await cluster.until_logged("a", "the state is damaged")

@@ -106,8 +106,11 @@ class HookSession:
         dispatcher.subscribe(self)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send_heartbeats)
-            while not self.is_over:
-                await self._flush_after_change()
+            try:
+                while not self.is_over:
+                    await self._flush_after_change()
+            finally:
+                self.end()  # even if it is cancelled, no attempt may keep waiting for a read
             dispatcher.unsubscribe(self)
             is_continued = self._can_continue and isinstance(self.error, _LOST_NODE)
             if not is_continued:
