@@ -89,12 +89,14 @@ def with_liveness(options: Options, random: Random) -> Options:
     if troubles and len(options.workloads) == 1:  # the others expect their dead letters to fit
         limits |= FEW_DEAD_LETTERS
     lost_worker = (random.choice(FAULTS), random.choice(FUNCTIONS))
+    has_lost_worker = random.random() < LOST_WORKER_PROBABILITY
+    has_lost_worker &= all(SETTLES_AFTER_S[kind] < inf for kind in lasting_faults)  # it waits
     return replace(
         options,
         clients=2,
         limits=limits,
         troubles=troubles,
-        lost_worker=lost_worker if random.random() < LOST_WORKER_PROBABILITY else (),
+        lost_worker=lost_worker if has_lost_worker else (),
         safety_s=options.safety_s / 3,
         faults={kind: share for kind, share in options.faults.items() if kind not in NEED_OPERATOR},
         compact_entries=5 * options.compact_entries,  # as many snapshots as in a shorter run
@@ -148,9 +150,12 @@ class Liveness(Workload):
     async def _lose_worker(self, random: Random) -> None:
         await self.has_begun.wait()
         self._waiting += 1
-        await trio.sleep_until(self._settled_s)
-        await LostWorker(self.world, random, self.quorum[0]).run()
-        self._waiting -= 1
+        with trio.move_on_after(3 * LIVENESS_S):
+            await trio.sleep_until(self._settled_s)
+            await LostWorker(self.world, random, self.quorum[0]).run()
+            self._waiting -= 1
+            return
+        raise Violation("the scenario of a lost worker does not end")
 
     async def _run_worker(self, number: int, random: Random) -> None:
         async with self.world.open_client(number, random) as client:

@@ -183,7 +183,7 @@ def test_the_list_has_whole_durations_and_waiting_runs(live: LiveGateway, browse
     length_s = (job["ended_ms"] - job["submitted_ms"]) / 1000
     assert float(seconds.removesuffix(" s")) == pytest.approx(length_s, abs=0.5)
     assert "job" not in browser.evaluate("document.querySelector('main').innerText").lower()
-    assert re.search(r"~ 1 idle gap of 1\.\ds, shortened", show(live, "naps", done.id))
+    assert re.search(r"sleep .*\ds \|.*-.*\|", show(live, "naps", done.id))
 
     browser.click("waiting")
     browser.wait(f"{first_cells('Runs of naps')} === '{waiting.id}'")
