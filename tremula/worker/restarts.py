@@ -32,12 +32,13 @@ HOOKS: Final = "hooks"
 POLL_S: Final = 0.25
 STALE_S: Final = 86_400  # a living worker touches its record
 SUFFIX: Final = ".worker"
+_HAS_PROOFS: Final[bool] = sys.platform == "linux"
 
 
 def open_record(program: WorkerProgram, environment: Mapping[str, str]) -> WorkerRecord | None:
     """Create this worker's record, unless that is turned off or impossible."""
     given = environment.get(DIRECTORY_VARIABLE)
-    if given == OFF or sys.platform != "linux":
+    if given == OFF or not _HAS_PROOFS:
         return None
     directory = Path(given or f"/dev/shm/tremula-{os.geteuid()}").absolute()
     endpoints = sorted(map(str, program.connection_of(None).endpoints))

@@ -101,16 +101,15 @@ async def _warn_of_slow_load(scope: trio.CancelScope) -> None:
 
 async def _reap_orphans() -> None:
     """Do the duty of a container's first process, which inherits the keepers of old templates."""
-    if sys.platform != "linux":
-        return
-    only_look = os.WEXITED | os.WNOHANG | os.WNOWAIT
-    while True:
-        await trio.sleep(WATCH_INTERVAL_S)
-        with suppress(ChildProcessError):
-            while ended := os.waitid(os.P_ALL, 0, only_look):  # noqa: ASYNC222 - it does not block
-                await trio.sleep(REAP_DELAY_S)
-                with suppress(ChildProcessError):
-                    os.waitpid(ended.si_pid, os.WNOHANG)  # noqa: ASYNC222 - likewise
+    if sys.platform == "linux":
+        only_look = os.WEXITED | os.WNOHANG | os.WNOWAIT  # neither wait below blocks
+        while True:
+            await trio.sleep(WATCH_INTERVAL_S)
+            with suppress(ChildProcessError):
+                while ended := os.waitid(os.P_ALL, 0, only_look):  # noqa: ASYNC222
+                    await trio.sleep(REAP_DELAY_S)
+                    with suppress(ChildProcessError):
+                        os.waitpid(ended.si_pid, os.WNOHANG)  # noqa: ASYNC222
 
 
 class _Supervisor:

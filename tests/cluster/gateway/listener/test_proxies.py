@@ -209,6 +209,8 @@ def check_streams_are_unbuffered(through: ProxyClient) -> None:
     address = f"wss://{NAME}:{through.port}{through.prefix}{PREFIX}/events/stream"
     plain = socket.create_connection(("127.0.0.1", through.port))
     token = {"Authorization": through.headers["Authorization"]}
+    # This client reads and writes in two threads, which can race with the tickets of TLS 1.3.
+    through.context.maximum_version = ssl.TLSVersion.TLSv1_2
     with connect(address, sock=plain, ssl=through.context, additional_headers=token) as page:
         page.send('{"subscribe": {"id": 1, "pattern": "live"}}')
         assert "bookmark" in page.recv(TIMEOUT_S)
