@@ -193,6 +193,7 @@ async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
         details = {name: value for name, value in job.items() if value not in (None, [], {}, "")}
         failures, log = details.pop("failures", []), details.pop("log", None)
         details.pop("stuck", None)
+        details.pop("is_run", None)
         if details.pop("is_trimmed", False):
             for name in ("payload", "content_type", "size_bytes"):
                 details.pop(name, None)

@@ -1,7 +1,7 @@
 """The text of `cluster workflow show`: a run's fields, its entries, and its waterfall.
 
 On a terminal it fits 80 columns, and uneventful entries are folded. A pipe gets every entry, with
-each value whole and on one line.
+each value whole and on one line. Scripts read that, so it has the waterfall only on request.
 """
 
 from __future__ import annotations
@@ -9,27 +9,33 @@ from __future__ import annotations
 import textwrap
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 from cluster.cli import jobs
 from cluster.cli.console.output import Brief, Output, cell
 from cluster.cli.console.table import width_of
 from cluster.cli.console.times import show_time
-from cluster.cli.jobs.run_rows import COMPENSATION, Fields, Row, entry_rows, fold
+from cluster.cli.jobs.run_rows import COMPENSATION, REFUSED, Fields, Row, entry_rows, fold
 from cluster.cli.jobs.waterfall import clip, rounded_duration, waterfall
 from cluster.core.system.terminal import count_of, escape_line
 from tremula.events.calls import DECLINED
 from tremula.values import exact_json
+from tremula.workflows.entries import FAILED
 
 WIDTH: Final = 80
 INDENT: Final = "    "
+_WATERFALL_FIELDS: Final = ("ended", "duration", "kept until", "tags", "ignored")
 
 
-def print_run(out: Output, run: Fields) -> None:
+def print_run(out: Output, run: Fields, *, with_waterfall: bool = False) -> None:
     """Print a timeline that has the field `job`, and the `jobs` of its children."""
+    with_waterfall |= out.is_interactive
     job = run["job"]
     now_ms = time.time_ns() // 1_000_000
     fields = {name: value for name, value in _fields(run, now_ms).items() if value}
+    if not with_waterfall:
+        fields = {name: value for name, value in fields.items() if name not in _WATERFALL_FIELDS}
     name_width = max(map(len, fields)) + 2
     for name, value in fields.items():
         text = name.ljust(name_width) + cell(value, whole=not out.is_interactive)
@@ -42,7 +48,9 @@ def print_run(out: Output, run: Fields) -> None:
     rows = list(entry_rows(run["entries"], job["ended_ms"] or now_ms))
     folded = list(fold(rows))
     for row in folded if out.is_interactive else rows:
-        _print_row(out, row)
+        _print_row(out, row if with_waterfall else _without_marks(row))
+    if not with_waterfall:
+        return jobs.print_attempts(out, job["failures"])
     for failure in job["failures"]:
         out.line(f"\nattempt {failure['number']}, {show_time(failure['ended_ms'])}")
         for line in [*failure["error"].splitlines(), *failure["log"].splitlines()]:
@@ -92,6 +100,10 @@ def _ignored_starts(run: Fields) -> str:
     return f"{starts} with the same id, last at {show_time(run['last_ignored_ms'])}"
 
 
+def _without_marks(row: Row) -> Row:
+    return replace(row, state=FAILED if row.state == REFUSED else row.state, marks=())
+
+
 def _print_row(out: Output, row: Row) -> None:
     entry = row.entry
     heading = f"{show_time(row.spans[0].from_ms)}  {row.kind} {cell(row.name)}: {row.state}"
@@ -106,7 +118,9 @@ def _print_row(out: Output, row: Row) -> None:
         line = INDENT + cell(Brief(text, WIDTH), whole=not out.is_interactive)
         out.line(clip(line, WIDTH) if out.is_interactive else line)
     if entry.get("warning"):
-        for line in textwrap.wrap(f"warning: {cell(entry['warning'])}", WIDTH - len(INDENT)):
+        for line in textwrap.wrap(
+            f"warning: {cell(entry['warning'], whole=True)}", WIDTH - len(INDENT)
+        ):
             _print_wrapped(out, INDENT + line, INDENT)
 
 

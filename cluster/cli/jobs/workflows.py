@@ -122,6 +122,10 @@ async def _show(
     children: Annotated[
         int, typer.Option("--children", min=0, help="Maximum children to list for each step.")
     ] = CHILDREN_DEFAULT,
+    waterfall: Annotated[
+        bool,
+        typer.Option("--waterfall", help="Also give a pipe the waterfall, times and tags."),
+    ] = False,
 ) -> None:
     """Show a run's steps, waits and children, and draw them on one time axis."""
     async with cli.client() as client:
@@ -135,7 +139,7 @@ async def _show(
             if entry["children"]:
                 where = [queue, handle.id, entry["number"]]
                 entry["children"]["jobs"] = await _children(client, where, children)
-    cli.out.show(timeline, lambda: print_run(cli.out, timeline))
+    cli.out.show(timeline, lambda: print_run(cli.out, timeline, with_waterfall=waterfall))
 
 
 async def _children(client: Client, where: list[object], limit: int) -> list[dict[str, Any]]:
