@@ -58,6 +58,7 @@ WORKERS_PROBABILITY: Final = 0.4  # otherwise the nodes run the application
 TROUBLED_CLIENT: Final = 7_112
 TROUBLES_PROBABILITY: Final = 0.4
 LOST_WORKER_PROBABILITY: Final = 0.5
+LOST_WORKER_TIMEOUT_S: Final = 180.0
 LIVENESS_S: Final = 60.0
 ONSET_S: Final = 1.5  # from the first probes to the lasting faults
 PROBE_EVERY_S: Final = 0.6  # on average, over all clients
@@ -150,7 +151,7 @@ class Liveness(Workload):
     async def _lose_worker(self, random: Random) -> None:
         await self.has_begun.wait()
         self._waiting += 1
-        with trio.move_on_after(3 * LIVENESS_S):
+        with trio.move_on_after(LOST_WORKER_TIMEOUT_S):
             await trio.sleep_until(self._settled_s)
             await LostWorker(self.world, random, self.quorum[0]).run()
             self._waiting -= 1
