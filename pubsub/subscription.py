@@ -7,15 +7,21 @@ revision that it processed.
 
 *Credits* are the number of events that the reader will still accept. A *bookmark* reports how far
 the log was read without a match, so that the reader can resume from there.
+
+A reader of one key does not read the events of other keys. At the end of the log, the caller notes
+the revisions that match. If the reader lags, it finds them in the event index.
 """
 
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
-from pubsub.log import Compacted, has_gap
+from pubsub.log import Compacted, has_gap, read_one
 from tremula.events.event import Event, JobData
 from tremula.events.topics import Pattern
 from tremula.limits.events import BOOKMARK_REVISIONS, CREDITS_MAX, READ_BYTES_MAX
+
+KEY_SCAN_EVENTS_MAX: Final = 256
+"""The lag up to which a reader of one key scans the log. That is as fast as a lookup."""
 
 
 class EventSource(Protocol):
@@ -23,6 +29,12 @@ class EventSource(Protocol):
 
     def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
         """Read events like `pubsub.log.read`. The result is empty at the head."""
+        ...
+
+    def read_key(
+        self, pattern: Pattern, key: str, from_revision: int, events_max: int, bytes_max: int
+    ) -> tuple[list[Event], int]:
+        """Search briefly for the events of a key. Return them, and the revision to continue at."""
         ...
 
     def compacted(self, pattern: str, from_revision: int) -> Compacted | None:
@@ -44,8 +56,8 @@ class Subscription:
     """One reader's position in the log, and its remaining credits."""
 
     __slots__ = (
-        "_compacted", "_intact_from", "_reported_revision", "credits", "delivered", "key_prefix",
-        "next_revision", "pattern", "queue",
+        "_compacted", "_intact_from", "_reported_revision", "credits", "delivered", "key",
+        "key_prefix", "matches", "next_revision", "pattern", "queue",
     )  # fmt: skip
 
     def __init__(
@@ -56,18 +68,22 @@ class Subscription:
         intact_from: int | None = None,
         key_prefix: str = "",
         queue: str | None = None,
+        key: str | None = None,
     ) -> None:
-        """Start at `from_revision`. With a `key_prefix`, only events with such keys match.
+        """Start at `from_revision`. With a `key` or a `key_prefix`, only such events match.
 
         With a `queue`, only its events match. The pattern must then match only job events.
         No event may be missing from `intact_from` on, which defaults to `from_revision`. Before
         that revision, the reader accepts whatever retention has left.
         """
         self.pattern = pattern
+        self.key = key
         self.key_prefix = key_prefix
         self.queue = queue
         self._intact_from = from_revision if intact_from is None else intact_from
         self.next_revision = from_revision
+        # The caller may list the next matching revisions here, omitting none, for the next pump.
+        self.matches: list[int] | None = None
         self.delivered = 0
         self.credits = 0
         self._reported_revision = from_revision - 1  # the last position reported to the reader
@@ -88,18 +104,20 @@ class Subscription:
         limit: int,
         bytes_max: int = READ_BYTES_MAX,
         is_published: Callable[[str], bool] | None = None,
+        last_match: int = 2**63,
     ) -> PumpResult:
         """Examine up to `limit` events and return those that match, while credits last.
 
         The limit counts examined events and not matches, so a subscription to a rare topic takes no
         more of the node's time than any other. An unpublished topic is treated as a mismatch: it
-        uses no delivery number and no credit.
+        uses no delivery number and no credit. `last_match` saves work for a reader of one key, if
+        the caller knows that no event after that revision matches.
         """
         first_number = self.delivered + 1
         if self._compacted is not None or self.credits == 0:
             return PumpResult(first_number, [], None, self._compacted, False)
-        found = source.read_events(self.next_revision, limit, bytes_max)
-        if has_gap(found, self.next_revision):
+        found, searched_to, may_have_lost = self._read(source, limit, bytes_max, last_match)
+        if may_have_lost:
             start = max(self.next_revision, self._intact_from)
             self._compacted = source.compacted(self.pattern.text, start)
             if self._compacted is not None:
@@ -109,10 +127,11 @@ class Subscription:
             matches = _both(matches, is_published)
         events: list[Event] = []
         left = self.credits
-        prefix, queue = self.key_prefix, self.queue
+        key, prefix, queue = self.key, self.key_prefix, self.queue
         for event in found:
             if (
-                matches(event.topic)
+                (key is None or event.key == key)
+                and matches(event.topic)
                 and (not prefix or (event.key or "").startswith(prefix))
                 and (queue is None or event.data[JobData.QUEUE] == queue)
             ):
@@ -121,14 +140,31 @@ class Subscription:
                 left -= 1
                 events.append(event)
             self.next_revision = event.revision + 1
+        has_advanced = bool(found) or searched_to >= self.next_revision
+        self.skip_to(searched_to)
         self.credits = left
         self.delivered += len(events)
         if events:
             self._reported_revision = events[-1].revision
         due = self.next_revision - 1 - self._reported_revision >= BOOKMARK_REVISIONS
         return PumpResult(
-            first_number, events, self.bookmark() if due else None, None, bool(found) and left > 0
+            first_number, events, self.bookmark() if due else None, None, has_advanced and left > 0
         )
+
+    def _read(
+        self, source: EventSource, limit: int, bytes_max: int, last_match: int
+    ) -> tuple[list[Event], int, bool]:
+        """Return the events to examine, the revision up to which an index was searched (or 0), and
+        whether retention may have removed a matching event."""
+        first, revisions, self.matches = self.next_revision, self.matches, None
+        if revisions and (found := _read_each(source, revisions[:limit], bytes_max)):
+            return found, 0, False
+        if self.key is not None and last_match - first >= KEY_SCAN_EVENTS_MAX:
+            limit = min(limit, self.credits)
+            found, end = source.read_key(self.pattern, self.key, first, limit, bytes_max)
+            return found, end - 1, True
+        found = source.read_events(first, limit, bytes_max)
+        return found, 0, has_gap(found, first)
 
     def bookmark(self) -> int | None:
         """Return the revision that the reader has reached, unless it was already reported."""
@@ -137,6 +173,18 @@ class Subscription:
             return None
         self._reported_revision = reached
         return reached
+
+
+def _read_each(source: EventSource, revisions: list[int], bytes_max: int) -> list[Event]:
+    """Read events by revision, up to the size limit or the first one that retention removed."""
+    found: list[Event] = []
+    for revision in revisions:
+        event = read_one(source.read_events, revision)
+        if event is None or (found and event.size_bytes > bytes_max):
+            break
+        found.append(event)
+        bytes_max -= event.size_bytes
+    return found
 
 
 def _both(one: Callable[[str], bool], other: Callable[[str], bool]) -> Callable[[str], bool]:

@@ -18,11 +18,14 @@ from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import EACH, REGULAR, seal
 from cluster.core.machine.state import open_state
 from cluster.core.server.extensions import WriteGate
-from cluster.core.storage.indexing import IndexView
+from cluster.core.storage.indexing import FIND_EVENTS_MAX, IndexView
 from pubsub import retention
+from pubsub.index import event_query
+from pubsub.index.event_query import Filter
 from pubsub.log import Compacted, Tail, read_events
 from tremula.errors import LeaderChanged, NoLeader, TremulaError
 from tremula.events.event import Event
+from tremula.events.topics import Pattern
 
 Done = Callable[[object], None]
 
@@ -132,6 +135,16 @@ class FakeNode:
         return read_events(
             self.tail, lambda: self.machine.connection, from_revision, events_max, bytes_max
         )
+
+    def read_key(
+        self, pattern: Pattern, key: str, from_revision: int, events_max: int, bytes_max: int
+    ) -> tuple[list[Event], int]:
+        """Search without an index."""
+        page = event_query.query(
+            self.machine.connection, [], Filter(pattern, key), from_revision, self.machine.revision,
+            limit=events_max, bytes_max=bytes_max, examined_max=FIND_EVENTS_MAX,
+        )  # fmt: skip
+        return page.events, page.next_revision or self.machine.revision + 1
 
     def compacted(self, pattern: str, from_revision: int) -> Compacted | None:
         """See `ServedNode`."""

@@ -121,7 +121,12 @@ def token_show(name: str) -> t.Token:
     GROWS,
     gets_authorizer=True,
 )
-def ticket_create(pattern: Pattern, lifetime_ms: t.TicketLifetime | None = None) -> t.Ticket:
+def ticket_create(
+    pattern: Pattern,
+    lifetime_ms: t.TicketLifetime | None = None,
+    key: t.TicketKey | None = None,
+    key_prefix: t.TicketKeyPrefix | None = None,
+) -> t.Ticket:
     """Create a short-lived ticket with which a browser can stream the events of a pattern. As a
     token, it allows only `ping`, `subscribe` and `events.kept`, until it expires."""
 
@@ -270,9 +275,22 @@ def access_role(name: str, grants: t.Grants) -> IsNew:
 
 
 @Request(
-    "access.ticket", INTERNAL, "cluster.core.machine.access.tickets:store", "", GROWS, since=10
+    "access.ticket",
+    INTERNAL,
+    "cluster.core.machine.access.tickets:store",
+    "",
+    GROWS,
+    since=10,
+    arguments_since=(16, 16),
 )
-def access_ticket(hash: bytes, requester: bytes, pattern: Pattern, expires_ms: Time) -> Revision:
+def access_ticket(
+    hash: bytes,
+    requester: bytes,
+    pattern: Pattern,
+    expires_ms: Time,
+    key: t.TicketKey | None = None,
+    key_prefix: t.TicketKeyPrefix | None = None,
+) -> Revision:
     """Store the hash of a stream ticket, and return the current revision."""
 
 

@@ -134,9 +134,11 @@ def subscribe(
     credits: Count,
     watch: bool | str | None = None,
     queue: str | None = None,
+    key: str | None = None,
 ) -> None:
     """Stream matching events; each uses one credit. `watch` is true to include all system topics,
-    or a key prefix to watch. `queue` limits `hooks.job.cancelling` to one queue."""
+    or a key prefix to watch. `queue` limits `hooks.job.cancelling` to one queue, and `key` selects
+    the events of one key."""
 
 
 @Request("credit", ONE_WAY, "cluster.core.server.streams:credit", "")

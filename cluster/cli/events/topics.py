@@ -1,5 +1,7 @@
 """`cluster sub | topic`: subscribe to events and list topics."""
 
+from typing import Annotated
+
 import typer
 
 from cluster.cli.framework.event_output import cluster_id_of, show_events
@@ -19,14 +21,20 @@ LISTED_DEFAULT = 1_000
 
 
 async def _sub(
-    cli: Cli, pattern: PatternArgument = ">", start: Start = "latest", count: Count = None
+    cli: Cli,
+    pattern: PatternArgument = ">",
+    start: Start = "latest",
+    count: Count = None,
+    key: Annotated[
+        str | None, typer.Option("--key", metavar="KEY", help="Only the events with this key.")
+    ] = None,
 ) -> None:
     """Print matching events as they arrive, until Ctrl-C."""
     known = check_pattern(pattern)
     first = parse_start(start)
     async with cli.client() as client:
         cluster_id = await cluster_id_of(cli, client)
-        async with client.subscribe(pattern, first) as events:
+        async with client.subscribe(pattern, first, key=key) as events:
             await warn_if_unmatched(cli.out, client, known)
             await warn_if_unpublished(cli.out, client, known)
             await show_events(cli.out, events, cluster_id, count)

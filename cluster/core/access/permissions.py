@@ -197,10 +197,14 @@ def _respond(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _subscribe(args: Args, connection: apsw.Connection) -> Needs:
-    watch, queue = args.get("watch"), args.get("queue")  # a ticket has neither
+    """Return the needs of a subscription, or of a ticket, which names its prefix differently."""
+    queue, key = args.get("queue"), args.key
+    prefix = args.get("watch") or args.get("key_prefix")
     if queue is not None and args.pattern == SYSTEM_TOPICS[JOB_CANCELLING]:
         return (Need("jobs.read", as_text(queue)),)
-    keys = prefix_range(as_text(watch)) if isinstance(watch, str) and watch else ALL_KEYS
+    if key is not None:
+        return _unredacted_read(args.pattern, (as_text(key), None))
+    keys = prefix_range(as_text(prefix)) if isinstance(prefix, str) and prefix else ALL_KEYS
     return _unredacted_read(args.pattern, keys)
 
 

@@ -11,7 +11,12 @@ from cluster.core.access import token_listing
 from cluster.core.machine.access import quota_table, secrets
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.grants import parse
-from cluster.core.machine.access.tickets import TICKET_MS_DEFAULT, TICKET_MS_MAX
+from cluster.core.machine.access.tickets import (
+    KEYS_SINCE,
+    TICKET_MS_DEFAULT,
+    TICKET_MS_MAX,
+    keys_problem,
+)
 from cluster.core.server.reads import catch_up
 from pubsub.wall_clock import correction_at
 from tremula.errors import Malformed, Rejected
@@ -88,19 +93,32 @@ async def set_role(node: Node, principal: str, name: str, grants: list[str]) -> 
 
 
 async def create_ticket(
-    node: Node, caller: Authorizer, pattern: str, lifetime_ms: int | None
+    node: Node,
+    caller: Authorizer,
+    pattern: str,
+    lifetime_ms: int | None,
+    key: str | None,
+    key_prefix: str | None,
 ) -> dict[str, Any]:
     """Serve `ticket.create`."""
     lifetime_ms = TICKET_MS_DEFAULT if lifetime_ms is None else lifetime_ms
     if not 0 < lifetime_ms <= TICKET_MS_MAX:
         raise Malformed(f"lifetime_ms must be from 1 to {TICKET_MS_MAX}")
-    if problem := validate_pattern(pattern):
+    if problem := validate_pattern(pattern) or keys_problem(key, key_prefix):
         raise Malformed(problem)
+    keys = [] if key is None and key_prefix is None else [key, key_prefix]
+    if keys and node.machine.entry_version < KEYS_SINCE:
+        await catch_up(node)
+        if node.machine.entry_version < KEYS_SINCE:  # an older member would ignore the keys
+            raise Malformed(
+                "a ticket cannot have a key or a key_prefix until the upgrade is confirmed:"
+                " upgrade all members, and run `cluster upgrade confirm`"
+            )
     text = secrets.generate_token(node.random.randbytes, prefix=secrets.TICKET_PREFIX)
     presented = secrets.parse_token(text, secrets.TICKET_PREFIX)
     assert presented is not None, "just made"
     expires_ms = int(min(node.wall_ms() + lifetime_ms, _expiry_ms(node, caller.admitted)))
-    arguments = [presented.hash, caller.credentials.pack(), pattern, expires_ms]
+    arguments = [presented.hash, caller.credentials.pack(), pattern, expires_ms, *keys]
     revision = await node.client.submit_as(caller.admitted.principal, "access.ticket", arguments)
     return {"ticket": text, "expires_ms": expires_ms, "revision": revision}
 

@@ -139,10 +139,10 @@ class Node:
             config, self.directory, self.disk_space, ports.blocking, log, self.metrics
         )
         self.on_applied, self.on_flush = replica.on_applied, replica.on_flush
-        self.on_metadata = replica.on_metadata
+        self.on_metadata, self.submit = replica.on_metadata, replica.propose
         self.checks.append(replica.findings)
         self.open_reader, self.open_index = replica.open_reader, replica.open_index
-        self.read_events, self.submit = replica.read_events, replica.propose
+        self.read_events, self.read_key = replica.read_events, replica.read_key
         self.server: Server | None = None
         self.reporting: NodeReporter | None = None
         self.client = LocalClient(self.name, partial(replica.propose, is_own=True), ports.random)

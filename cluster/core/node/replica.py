@@ -40,9 +40,11 @@ from cluster.core.storage.storage import Storage
 from cluster.core.system.blocking import Blocking
 from cluster.core.system.findings import Finding
 from cluster.core.system.logs import NodeLog
+from pubsub.index.event_query import Filter
 from pubsub.log import read_events
 from tremula.errors import Stopping
 from tremula.events.event import Event
+from tremula.events.topics import Pattern
 from tremula.runtime.tasks.callback_result import Done
 
 SHARED_TERMS_EVENTS_MIN = 8
@@ -219,6 +221,18 @@ class Replica:
         assert self.storage is not None, _NOT_OPEN
         connect = self.storage.connect
         return read_events(self.storage.tail, connect, from_revision, events_max, bytes_max)
+
+    def read_key(
+        self, pattern: Pattern, key: str, from_revision: int, events_max: int, bytes_max: int
+    ) -> tuple[list[Event], int]:
+        """Search the index for the events of a key. Return them, and where to continue."""
+        assert self.index is not None, _NOT_OPEN
+        machine = self.machine
+        page = self.index.find(
+            machine.connection, Filter(pattern, key), from_revision, machine.revision,
+            limit=events_max, bytes_max=bytes_max,
+        )  # fmt: skip
+        return page.events, page.next_revision or machine.revision + 1
 
     def contain_damage(self, error: BaseException) -> bool:
         """Report the damage that a read has met, like a check. Return False for any other error,

@@ -51,7 +51,7 @@ class Rights(NamedTuple):
     grants: Iterable[Grant] | None  # None: everything
     until_s: float = inf  # expiry, in Unix time
     is_handler: bool = False  # a handler of this node, which veto rules exempt by default
-    ticket_pattern: str | None = None  # the only stream that it may read, within its grants
+    ticket: tickets.TicketScope | None = None  # the only events that it may read, within its grants
 
 
 class Credentials(NamedTuple):
@@ -213,7 +213,7 @@ class Admission:
             return None
         grants = (Grant(ADMIN),) if rights.grants is None else rights.grants  # None skips checks
         until_s = ticket.expires_ms / 1000
-        return Rights(rights.principal, grants, until_s, ticket_pattern=ticket.pattern)
+        return Rights(rights.principal, grants, until_s, ticket=ticket.scope)
 
     def refusal(self, credentials: Credentials) -> Unauthorized:
         """Return the error for rejected credentials.
@@ -245,7 +245,7 @@ class Admission:
         """Refuse and audit a request that needs a grant that the client lacks."""
         if (need := self._missing(rights, name, args, is_current=True)) is not None:
             self._node.report_refusal(rights.principal, str(need))
-            is_ticket = rights.ticket_pattern is not None
+            is_ticket = rights.ticket is not None
             raise Forbidden("the stream ticket" if is_ticket else rights.principal, str(need))
 
     def _missing(
@@ -255,7 +255,7 @@ class Admission:
         row = REQUESTS.get(name)
         if row is None or rights.grants is None:
             return None  # an unknown request is refused when it is started
-        if rights.ticket_pattern and (need := tickets.missing(rights.ticket_pattern, row, args)):
+        if rights.ticket and (need := tickets.missing(rights.ticket, row, args)):
             return need
         connection, grants = self._node.machine.connection, rights.grants
         needs = needs_of(row, args, connection)

@@ -129,6 +129,7 @@ class Handshake:
             "series": SERIES_NAMES,
             "watches_prefixes": True,
             "watches_queues": True,
+            "selects_keys": True,
             "packs_events": True,
             "accepts_source": True,
             "accepts_runs_on": True,

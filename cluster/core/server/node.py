@@ -19,6 +19,7 @@ from cluster.core.system.blocking import Blocking
 from pubsub.log import Compacted
 from tremula.errors import DiskFull, TremulaError
 from tremula.events.event import Event
+from tremula.events.topics import Pattern
 from tremula.runtime.tasks.callback_result import Done
 
 
@@ -88,6 +89,11 @@ class ServedNode(Protocol):
 
     def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
         """Return applied events from a revision on."""
+
+    def read_key(
+        self, pattern: Pattern, key: str, from_revision: int, events_max: int, bytes_max: int
+    ) -> tuple[list[Event], int]:
+        """Search briefly for the events of a key. Return them, and the revision to continue at."""
 
     def compacted(self, pattern: str, from_revision: int) -> Compacted | None:
         """Return where a reader can continue if retention has removed events that it needs."""

@@ -46,7 +46,7 @@ from tremula.errors import (
 )
 from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
 from tremula.events.topics import Pattern
-from tremula.limits.events import CREDITS_MAX, TAIL_BYTES_MAX
+from tremula.limits.events import CREDITS_MAX, READ_BYTES_MAX, TAIL_BYTES_MAX
 from tremula.protocol import BOOKMARK, ERROR, EVENTS, OK
 from tremula.values.arguments import is_count
 
@@ -58,7 +58,10 @@ INLINE_STREAMS_MAX = 4
 INLINE_EVENTS_MAX = 32
 """How much the write path may deliver itself: a fraction of a millisecond of work."""
 CHECKED_EVENTS_MAX = 4_096
-"""How many new events the write path checks for idle streams. Above that, it wakes them all."""
+"""How many new events the write path checks for each `CHECKED_STREAMS` subscriptions. Above that,
+it wakes them all."""
+CHECKED_STREAMS: Final = 256
+NOTED_MATCHES_MAX: Final = 256  # revisions that a reader of one key need not search for
 TURN_S_MAX = 0.02
 """How long streams may catch up with a growing log before Raft runs again."""
 
@@ -161,13 +164,13 @@ class SubscriptionStream(Stream):
 
     def begin(self, node: ServedNode) -> None:
         wanted = self.subscription
-        self._streams.reader_index.add(self, wanted.pattern, wanted.key_prefix)
+        self._streams.reader_index.add(self, wanted.pattern, wanted.key_prefix, wanted.key)
         super().begin(node)
 
     def end(self) -> None:
         if not self.is_finished:
             wanted = self.subscription
-            self._streams.reader_index.remove(self, wanted.pattern, wanted.key_prefix)
+            self._streams.reader_index.remove(self, wanted.pattern, wanted.key_prefix, wanted.key)
         super().end()
 
     def can_idle(self, scanned_to: int) -> bool:
@@ -178,8 +181,20 @@ class SubscriptionStream(Stream):
 
     def resume(self, scanned_to: int) -> None:
         if self.is_following:
-            self.subscription.skip_to(scanned_to)
+            wanted = self.subscription
+            wanted.skip_to(scanned_to)
+            wanted.matches = None if wanted.key is None else []
             self.is_following = False
+
+    def note_match(self, revision: int) -> None:
+        """Record that a new event matches. Hot path."""
+        self.matched_to, wanted = revision, self.subscription
+        # After unchecked events, the list would not be complete.
+        is_complete = wanted.next_revision > self._streams.unchecked_to
+        if wanted.matches is None or not is_complete or revision < wanted.next_revision:
+            return
+        if len(wanted.matches) < NOTED_MATCHES_MAX:
+            wanted.matches.append(revision)
 
     def grant(self, credits: int) -> None:
         self.subscription.grant(credits)
@@ -200,7 +215,8 @@ class SubscriptionStream(Stream):
             self.finish(error)
             return False
         is_published = None if self.is_watch else node.machine.is_published
-        pumped = self.subscription.pump(node, events_max, is_published=is_published)
+        last_match = max(self.matched_to, self._streams.unchecked_to)
+        pumped = self.subscription.pump(node, events_max, READ_BYTES_MAX, is_published, last_match)
         if pumped.events:
             grants = self.caller.authorizer.restricted_grants
             events = pumped.events if grants is None else redact_events(pumped.events, grants)
@@ -211,7 +227,7 @@ class SubscriptionStream(Stream):
             self.is_silent = False
         if pumped.compacted is not None:
             self.finish(Compacted(pumped.compacted.first_revision))
-        elif self.subscription.next_revision > max(self.matched_to, self._streams.unchecked_to):
+        elif self.subscription.next_revision > last_match:
             self.subscription.skip_to(self._streams.scanned_to)
         return pumped.more and self.subscription.next_revision <= node.machine.revision
 
@@ -305,14 +321,15 @@ class Streams:
         if not (self._subscriptions and self.idle_count):
             self.unchecked_to = newest
         else:
-            events = self.node.read_events(seen + 1, CHECKED_EVENTS_MAX, TAIL_BYTES_MAX)
+            events_max = CHECKED_EVENTS_MAX * (1 + len(self._subscriptions) // CHECKED_STREAMS)
+            events = self.node.read_events(seen + 1, events_max, TAIL_BYTES_MAX)
             if len(events) == newest - seen:
                 matching = self.reader_index.readers_for
                 for event in events:
                     for reader in matching(event.topic, event.key):
-                        reader.matched_to = event.revision
                         if reader not in self._awake:
                             self.activate(reader, event.revision - 1)
+                        reader.note_match(event.revision)
             else:  # too many events, or retention removed some: each stream reads for itself
                 self.unchecked_to = newest
                 for stream in self._subscriptions:
@@ -421,16 +438,18 @@ def subscribe(
     credits: int,
     watch: bool | str | None,
     queue: str | None,
+    key: str | None,
 ) -> None:
-    """`subscribe [pattern, start, credits, watch, queue]`: for a watch of keys, `watch` is true or
-    the prefix of the keys."""
+    """`subscribe`: for a watch of keys, `watch` is true or the prefix of the keys."""
+    if key is not None and (isinstance(watch, str) or queue is not None):
+        raise Malformed("subscribe: key cannot be combined with a key prefix or a queue")
     if queue is not None and pattern != SYSTEM_TOPICS[JOB_CANCELLING]:
         raise Malformed(f"subscribe: queue requires the pattern {SYSTEM_TOPICS[JOB_CANCELLING]}")
     streams.check_limit(caller)
     first, intact_from = _start_of(streams.node, start)
     key_prefix = watch if isinstance(watch, str) else ""
     subscription = Subscription(
-        Pattern(pattern), first, min(credits, CREDITS_MAX), intact_from, key_prefix, queue
+        Pattern(pattern), first, min(credits, CREDITS_MAX), intact_from, key_prefix, queue, key
     )
     caller.detach(request_id)
     is_watch = isinstance(watch, str) or bool(watch) or queue is not None

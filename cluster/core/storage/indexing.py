@@ -62,7 +62,7 @@ SLICE_S: Final = 0.0003  # then requests that arrived meanwhile are served
 STEPS_MAX: Final = 4  # per slice, in case the clock does not advance
 STEP_EVENTS: Final = 256  # half a millisecond where they have little in common
 AWAITED_STEPS: Final = 32  # per slice while a call waits: about as long as a turn of the hooks
-FIND_EVENTS_MAX: Final = 1_024  # that `find_first` examines: about 2 ms
+FIND_EVENTS_MAX: Final = 1_024  # that `find` examines: about 2 ms
 CHECKPOINT_BYTES: Final = 4 * 1024 * 1024  # written since the last one
 CACHE_BYTES: Final = 4 * 1024 * 1024
 SHARED_TERM_RANGES_MAX: Final = 256  # remembered ranges of events with the same terms
@@ -280,13 +280,20 @@ class EventIndex:
             self.report_error(error)
             return IndexView([], None)
 
-    def find_first(
-        self, applied: apsw.Connection, wanted: Filter, first: int, last: int
+    def find(
+        self,
+        applied: apsw.Connection,
+        wanted: Filter,
+        first: int,
+        last: int,
+        *,
+        limit: int = 1,
+        bytes_max: int = 1,
     ) -> MatchPage:
         """Search briefly on the event loop. If that is not enough, the index stops yielding."""
         query = partial(
             event_query.query, applied, wanted=wanted, low=first, high=last,
-            limit=1, bytes_max=1, examined_max=FIND_EVENTS_MAX,
+            limit=limit, bytes_max=bytes_max, examined_max=FIND_EVENTS_MAX,
         )  # fmt: skip
         try:
             is_usable = self.is_open and self._view is not None

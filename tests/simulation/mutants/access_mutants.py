@@ -122,7 +122,10 @@ ACCESS_MUTANTS = [
     ),
     Mutant(
         edit(
-            "a_ticket_allows_any_pattern", tickets.missing, "pattern_covers(pattern, wanted)", "1"
+            "a_ticket_allows_any_pattern",
+            tickets.missing,
+            "pattern_covers(scope.pattern, wanted)",
+            "1",
         ),
         "ticket allows another pattern",
         pinned=TOKENS,

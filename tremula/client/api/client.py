@@ -396,16 +396,17 @@ class Client(
         return [Member(*row[:4]) for row in await self.request("members", [level], **wait)]
 
     def subscribe(
-        self, pattern: str, start: Start = "latest", *, credits: int | None = None
-    ) -> Subscription:
-        """Subscribe to events that match a pattern.
+        self, pattern: str, start: Start = "latest", *, key: str | None = None,
+        credits: int | None = None,
+    ) -> Subscription:  # fmt: skip
+        """Subscribe to events that match a pattern, and with `key` only to those of that key.
 
         `start` is a revision, "latest", "earliest" or ["time", wall_ms]. System events are limited
         to those that `publish_topics` allows. A revision is inclusive and at least 1, and a future
         one is waited for.
         """
         granted = self.dispatcher.options.credits if credits is None else credits
-        return Subscription(self.dispatcher, pattern, start, granted)
+        return Subscription(self.dispatcher, pattern, start, granted, key=key)
 
     def requests(
         self, pattern: str, start: Start = "latest", *, credits: int | None = None

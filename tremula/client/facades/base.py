@@ -431,11 +431,19 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
         found.is_new = handle.is_new
         return found
 
-    def subscribe(self, pattern: str, start: Start = "latest", *, credits: int | None = None) -> U:
+    def subscribe(
+        self,
+        pattern: str,
+        start: Start = "latest",
+        *,
+        key: str | None = None,
+        credits: int | None = None,
+    ) -> U:
         """Subscribe to matching events, from a revision, "latest", "earliest" or ["time",
-        wall_ms]."""
+        wall_ms]. With `key`, only the events of that key match."""
         return self._subscription(
-            self._lifetime, lambda client: client.subscribe(pattern, start, credits=credits)
+            self._lifetime,
+            lambda client: client.subscribe(pattern, start, key=key, credits=credits),
         )
 
     def requests(self, pattern: str, start: Start = "latest", *, credits: int | None = None) -> U:

@@ -13,6 +13,8 @@ Lifetime = Annotated[Count, Doc("The time from now until it expires, or 0 for ne
 Quota = Annotated[Count, Doc("The bytes that it may write per day, or 0 for no limit.")]
 Secret = Annotated[str | None, Doc("The token, shown only once. Null for a certificate.")]
 TicketLifetime = Annotated[Count, Doc("Ten minutes by default, and at most one hour.")]
+TicketKey = Annotated[str, Doc("Allow only streams that select this key.")]
+TicketKeyPrefix = Annotated[str, Doc("Allow only streams that select a key with this prefix.")]
 
 
 class Identity(TypedDict):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from cluster.core.machine.access import quota_table
+from cluster.core.machine.access import quota_table, tickets
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.plugins import plugins
@@ -32,5 +32,5 @@ def separate(apply: ApplyContext, name: str) -> None:
         execute(
             f"UPDATE OR REPLACE {table} SET {column} = ? WHERE {column} = ?", (former, principal)
         )
-    execute("DELETE FROM access_tickets WHERE principal = ?", (principal,))
+    tickets.delete_all(apply, principal)
     apply.sessions.transfer(principal, former)

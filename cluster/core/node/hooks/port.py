@@ -336,7 +336,7 @@ class HookPort:
 
     def find_event(self, wanted: Filter, first: int, last: int) -> MatchPage:
         assert self._replica.index is not None, "the state is open"
-        return self._replica.index.find_first(self.connection, wanted, first, last)
+        return self._replica.index.find(self.connection, wanted, first, last)
 
     def members(self) -> list[tuple[str, str]]:
         return sorted((name, address) for name, _, address, *_ in self._replica.machine.members)

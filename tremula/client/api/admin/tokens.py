@@ -116,13 +116,22 @@ class Tokens:
         await self._requesting.request("role.remove", [name], **wait)
 
     async def create_ticket(
-        self, pattern: str, *, expires: Duration | None = None, **wait: Unpack[TimeoutOptions]
+        self,
+        pattern: str,
+        *,
+        key: str | None = None,
+        key_prefix: str | None = None,
+        expires: Duration | None = None,
+        **wait: Unpack[TimeoutOptions],
     ) -> Details:
         """Create a `ticket` with which a browser can stream the events of a pattern.
 
+        With `key` or `key_prefix`, each stream must select that key, or a key with that prefix.
         `expires` is a duration of at most "1h"; the default is ten minutes.
         """
-        args = [pattern, in_ms("expires", expires, None)]
+        args: list[Any] = [pattern, in_ms("expires", expires, None)]
+        if key is not None or key_prefix is not None:
+            args += [key, key_prefix]  # an older node refuses two more arguments, but ignores one
         return dict(await self._requesting.request("ticket.create", args, **wait))
 
     async def certificate_role(self, **wait: Unpack[TimeoutOptions]) -> Details:

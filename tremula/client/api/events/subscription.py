@@ -52,10 +52,12 @@ class Subscription:
         wanted: Callable[[Event], bool] = lambda event: True,
         *,
         queue: str | None = None,
+        key: str | None = None,
     ) -> None:
         """With `key_prefix`, watch keys regardless of `publish_topics`. `wanted` filters events.
 
-        `queue` asks for the cancellations of only that queue, if the node supports it.
+        `queue` asks for the cancellations of only that queue, if the node supports it. `key`
+        selects the events of one key.
         """
         self.position: int | None = None  # the log has been read up to this revision
         self._dispatcher = dispatcher
@@ -66,6 +68,7 @@ class Subscription:
         self._credits = credits
         self._key_prefix = key_prefix
         self._queue = queue
+        self._key = key
         self._event_filter = wanted
         self._link: Link | None = None
         self._cluster_id: str | None = None  # of the node that reported the position
@@ -120,7 +123,7 @@ class Subscription:
             self.position = item.revision
             self._use_credit()
             is_match = item.key is None or item.key.startswith(self._key_prefix or "")
-            if is_match and self._event_filter(item):
+            if is_match and self._key in (None, item.key) and self._event_filter(item):
                 return item
         return None
 
@@ -143,13 +146,18 @@ class Subscription:
         self._next_number = 1
         granted = max(0, self._credits - waiting)
         self._credits_used = self._credits - waiting - granted
-        args: list[Any] = [self._pattern, self._start, granted]
+        self._id = link.open_sink(self, self._arguments(link, granted))
+
+    def _arguments(self, link: Link, credits: int) -> list[Any]:
+        """Return the arguments of `subscribe`. `next_nowait` filters what an older node cannot."""
+        args: list[Any] = [self._pattern, self._start, credits]
         if self._key_prefix is not None:
-            # Nodes of the first release do not filter by prefix, so `next_nowait` does.
             args.append(self._key_prefix if link.watches_prefixes else True)
         elif self._queue is not None and link.node_info.get("watches_queues"):
             args += [None, self._queue]
-        self._id = link.open_sink(self, args)
+        elif self._key is not None and link.node_info.get("selects_keys"):
+            args += [None, None, self._key]
+        return args
 
     def link_lost(self) -> None:
         """Keep the buffered events, and wait for the next connection."""

@@ -55,3 +55,18 @@ def test_tickets_are_limited_and_expired_ones_are_deleted(monkeypatch: pytest.Mo
 def test_older_entries_do_not_know_tickets() -> None:
     """A cluster with a member of the previous release stores none."""
     assert isinstance(store(Driver(version=9), LATER_MS), Rejection)
+
+
+def test_older_entries_do_not_know_keys() -> None:
+    """No member that would ignore a ticket's key ever stores that ticket."""
+    arguments = ("access.ticket", os.urandom(32), b"", "a", LATER_MS, "42", None)
+    assert isinstance(Driver(version=tickets.KEYS_SINCE - 1).do(*arguments), Rejection)
+
+
+def test_the_key_of_a_ticket_is_deleted_with_it() -> None:
+    """Keys may name people, so they must not accumulate."""
+    driver = Driver()
+    for expires_ms in (0, 0, LATER_MS):
+        driver.do("access.ticket", os.urandom(32), b"", "a", expires_ms, str(expires_ms), None)
+    stored = driver.machine.connection.execute("SELECT key FROM access_ticket_keys").fetchall()
+    assert stored == [(str(LATER_MS),)]
