@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from hooks.conditions.condition import Condition, ConditionFailed, condition
 from hooks.configuration.definition import HandlerDefinition
-from tremula.events.topics import compiled, is_reserved
+from tremula.events.topics import OUTPUT_TOPIC, compiled, is_reserved
 from tremula.runtime.api.delivery import Delivery
 
 
@@ -108,8 +108,11 @@ def view_warning(definition: HandlerDefinition) -> str | None:
 
 
 def is_published(topic: str, publish_topics: Sequence[str]) -> bool:
-    """Return whether a topic reaches handlers and subscribers. Only system topics are filtered."""
-    if not publish_topics or not is_reserved(topic):
+    """Return whether a topic reaches handlers and subscribers. Only system topics are filtered.
+
+    Live output is not, because it reaches only those who name it, and followers wait for its end.
+    """
+    if not publish_topics or not is_reserved(topic) or topic == OUTPUT_TOPIC:
         return True
     return any(compiled(pattern).matches(topic) for pattern in publish_topics)
 

@@ -58,6 +58,7 @@ class Apply:
         "elapsed_ms",
         "events_removed",
         "fed_prefixes",
+        "followed_jobs",
         "handled_revision",
         "hop_limit",
         "job_ended",
@@ -98,6 +99,7 @@ class Apply:
         # The key prefixes that hooks follow. This is only a quick filter: it may contain outdated
         # prefixes, so a match is checked against the tables.
         self.fed_prefixes: tuple[str, ...] = ()
+        self.followed_jobs: set[int] = set()  # a filter like that, for `job_outputs`
         self.jobs = JobExtension()
         self.job_statistics = JobStatistics()
         self.warnings: deque[tuple[str, dict[str, object]]] = deque(maxlen=_WARNINGS_MAX)

@@ -8,7 +8,7 @@ segment, and follows only the prefixes with which a stored pattern begins.
 from collections.abc import Hashable
 from typing import Generic, TypeVar
 
-from tremula.events.topics import split_patterns
+from tremula.events.topics import OUTPUT_TOPIC, split_patterns
 
 V = TypeVar("V", bound=Hashable)
 
@@ -42,6 +42,8 @@ class PatternIndex(Generic[V]):
 
     def matching(self, topic: str) -> list[V]:
         """Return the values of all patterns that match a topic."""
+        if topic == OUTPUT_TOPIC:  # no wildcard matches it
+            return list(self._values.get(topic, ()))
         *parents, last = topic.split(".")
         prefixes, patterns = [""], []
         for segment in parents:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import apsw
 
-from pubsub import log
+from pubsub import log, output_retention
 from pubsub.apply import Apply
 from pubsub.consumer_groups.losses import LossCounter
 from pubsub.log import Batch, EventLocation
@@ -37,7 +37,7 @@ from pubsub.retention_rules import (
 from pubsub.retention_rules import compacted as compacted
 from tremula.events.addressing import ADDRESSED
 from tremula.events.event import SYSTEM_RETENTION_CAPPED
-from tremula.events.topics import compiled
+from tremula.events.topics import OUTPUT_TOPIC, compiled
 from tremula.limits.events import (
     RETENTION_SLICE_BATCHES_MAX,
     RETENTION_SLICE_BYTES_MAX,
@@ -305,6 +305,8 @@ def _read(
 def _has_work(connection: apsw.Connection, rule: RetentionRow, newest: int, steady_ms: int) -> bool:
     """Return whether the rule would remove its next event if no group held it back."""
     if rule.gone_to >= newest:
+        return False
+    if rule.pattern == OUTPUT_TOPIC and rule.gone_to >= output_retention.tail(connection):
         return False
     if rule.is_exceeded():
         return True

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
+from pubsub import output_retention
 from pubsub.apply import Apply
 from pubsub.group_state import former_patterns
 from pubsub.group_state.group_settings import protected_floors
@@ -26,6 +27,7 @@ from pubsub.log import Compacted
 from pubsub.wall_clock import newest_wall_ms
 from tremula.events.addressing import ADDRESSED
 from tremula.events.topics import (
+    OUTPUT_TOPIC,
     compiled,
     did_you_mean,
     pattern_covers,
@@ -271,6 +273,8 @@ def delete_rule(apply: Apply, pattern: Any) -> bool | Rejection:
             return malformed("pattern: expected a string")
         hint = did_you_mean(pattern, [rule.pattern for rule in rules if not rule.is_cap])
         return Rejection("unknown_rule", f'there is no retention rule "{pattern}"{hint}')
+    if pattern == OUTPUT_TOPIC and output_retention.tail(apply.connection):
+        return malformed(f"no other rule matches {OUTPUT_TOPIC}: change this one instead")
     apply.connection.execute("DELETE FROM retention_rules WHERE pattern = ?", (pattern,))
     changed: list[RetentionRow] = []
     for rule in rules:

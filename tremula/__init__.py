@@ -79,6 +79,7 @@ if TYPE_CHECKING:
     )
     from tremula.events.calls import CallExpired, CallFailed
     from tremula.jobs.periodic import Schedule
+    from tremula.jobs.updates import Transcript, Update
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
     from tremula.records.indexes import Index, Record, UniqueViolation
@@ -182,6 +183,7 @@ __all__ = [
     "Store",
     "Subspace",
     "Timeout",
+    "Transcript",
     "TremulaError",
     "TrioClient",
     "TrioHeldLock",
@@ -192,6 +194,7 @@ __all__ = [
     "UniqueViolation",
     "UnknownRequest",
     "Unreachable",
+    "Update",
     "VersionMismatch",
     "Veto",
     "Vetoed",
@@ -248,6 +251,7 @@ _NAMES_BY_MODULE = {
     "tremula.values.hazards": "HazardError",
     "tremula.events.calls": "CallExpired CallFailed",
     "tremula.jobs.periodic": "Schedule",
+    "tremula.jobs.updates": "Transcript Update",
     "tremula.net.identity": "CertificateError",
     "tremula.net.tls": "client_context",
     "tremula.runtime.api.async_store": "AsyncStore",

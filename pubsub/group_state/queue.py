@@ -31,6 +31,7 @@ from pubsub.group_state import (
     group_tables,
     holds,
     job_definitions,
+    job_outputs,
     rates,
 )
 from pubsub.group_state import job_tables as tables
@@ -497,6 +498,8 @@ class Queue(CompetingGroup):
             (SCHEDULED, due_ms, attempt, job.id),
         )
         deadlines.resume_expiry(self._apply, job.id)
+        if job.id in self._apply.followed_jobs:
+            job_outputs.on_released(self._apply, job.id)
         if delay_ms == 0:
             self.make_ready(job)
         self.release_keys(None, job.limit_key)
@@ -550,6 +553,8 @@ class Queue(CompetingGroup):
             data = (queue, job_id, name, attempt, *details)
             self._apply.emit(topic, str(job_id), data, meta)
             self._apply.wake_job_waiters(job_id)
+            if job_id in self._apply.followed_jobs:
+                job_outputs.on_ended(self._apply, job_id, state)
             if order_key is not None or limit_key is not None:
                 for overtaken in failed_changes.end_job(self._apply, self.id, job_id, state):
                     self._dead_letter_job(overtaken, failed_changes.SUPERSEDED_ERROR)

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from tests.conformance import functions
 from tests.conformance.functions import *  # noqa: F403
 from tests.conformance.typed_jobs import *  # noqa: F403
+from tests.conformance.writers import *  # noqa: F403
 from tremula import hook_middleware, job_middleware, on_startup, open_client
 
 job_middleware(functions.middleware)

@@ -16,7 +16,7 @@ from uuid import UUID
 
 import pytest
 
-from tests.conformance import functions
+from tests.conformance import functions, writers
 from tests.conformance import typed_jobs as jobs
 from tests.conformance.cases import CASES, OVERRAN, Case
 from tests.conformance.outcomes import LONG, PATIENT, failure_of
@@ -27,7 +27,7 @@ from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
-from tremula import Client, JobFailed, Rejected, job, open_client, submit
+from tremula import Client, JobFailed, Rejected, Transcript, job, open_client, submit
 from tremula.outbox import rows
 
 ORDER = jobs.Order(UUID(int=7), Decimal("1.10"))
@@ -95,6 +95,16 @@ def test_a_case(client: Client, place: str, case: Case, tmp_path: Path) -> None:
         if not case.was_cut_short(trace):
             break
     case.check(trace, dead_letter)
+
+
+@pytest.mark.parametrize("name", writers.JOBS + writers.WORKFLOWS)
+def test_a_follower_gets_output_live_and_keeps_what_commits(client: Client, name: str) -> None:
+    handle, transcript = client.submit("typed", name, headers={"waits": "yes"}), Transcript()
+    for update in handle.follow():
+        transcript.add(update)
+        if update.kind == "value":
+            client.put(f"go/{handle.id}/{update.value['step']}", b"")
+    writers.check_transcript(name, transcript)
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from unittest.mock import patch
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster
-from tests.conformance import functions
+from tests.conformance import functions, writers
 from tests.conformance.cases import CASES, Case
-from tremula import JobFailed, hook_middleware, job_middleware
+from tremula import JobFailed, Transcript, hook_middleware, job_middleware
 from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, JOB_MIDDLEWARE
 from tremula.testing import FakeCluster
 
@@ -60,3 +60,26 @@ def test_the_cases_in_the_simulator(tmp_path: Path) -> None:
                 case.check(trace, await run(cluster, case))
 
     SimulatedCluster(0).run(scenario, nodes=1, hooks=[functions])
+
+
+@pytest.mark.parametrize("name", writers.JOBS)
+def test_output_in_the_fake_cluster(fake_cluster: FakeCluster, name: str) -> None:
+    function = getattr(writers, name)
+    fake_cluster.client.submit(function)
+    outputs = []
+    while ended := fake_cluster.run_jobs(function, scheduled=True, raise_errors=False):
+        outputs += [each.output for each in ended]
+    assert outputs == [(), ("job of attempt 2", {"step": "job"}, " ends\n")]
+
+
+@pytest.mark.slow
+def test_output_in_the_simulator() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            for name in writers.JOBS + writers.WORKFLOWS:
+                transcript = Transcript()
+                async for update in (await client.submit("typed", name)).follow():
+                    transcript.add(update)
+                writers.check_transcript(name, transcript)
+
+    SimulatedCluster(0).run(scenario, nodes=1, hooks=[writers])

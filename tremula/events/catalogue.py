@@ -8,10 +8,11 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from tremula.events.event import SYSTEM_TOPICS
+from tremula.events.output import OUTPUT_EVENT
 from tremula.events.schema import DIALECT, EventType, Field
 from tremula.events.topics import Pattern, did_you_mean, validate_pattern
 
-VERSION: Final = 8  # incremented for every type or field added to the catalogue
+VERSION: Final = 9  # incremented for every type or field added to the catalogue
 
 # A trigger is a separate event that names the topic it imitates (see
 # `tremula/runtime/api/delivery.py`). It is stored under its name instead of a code, because it
@@ -409,6 +410,7 @@ _TYPES: Final = (
         "A job was moved to another queue.",
         {**_JOB_FIELDS, "previous_queue": Field("string", "The previous queue.")},
     ),
+    OUTPUT_EVENT,
     EventType(
         "hooks.audit.changed",
         "The event's actor made an administrative change. Only names are recorded, never values or "

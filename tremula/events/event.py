@@ -52,6 +52,7 @@ JOB_DEAD: Final = 52
 JOB_CANCELLED: Final = 53
 JOB_CANCELLING: Final = 54
 JOB_MOVED: Final = 55
+JOB_OUTPUT: Final = 56
 AUDIT_CHANGED: Final = 60
 AUDIT_REFUSED: Final = 61
 AUDIT_COMMANDS_RAN: Final = 62
@@ -104,6 +105,7 @@ SYSTEM_TOPICS: Final[dict[int, str]] = {
     JOB_CANCELLED: "hooks.job.cancelled",
     JOB_CANCELLING: "hooks.job.cancelling",
     JOB_MOVED: "hooks.job.moved",
+    JOB_OUTPUT: "hooks.job.output",
     AUDIT_CHANGED: "hooks.audit.changed",
     AUDIT_REFUSED: "hooks.audit.refused",
     AUDIT_COMMANDS_RAN: "hooks.audit.commands_ran",

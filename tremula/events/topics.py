@@ -1,7 +1,8 @@
 """Topics and patterns: validation, matching and spelling suggestions.
 
 A topic is 1 to 16 segments joined by dots. As in NATS, `*` in a pattern matches exactly one
-segment, and `>`, which must come last, matches one or more.
+segment, and `>`, which must come last, matches one or more. No wildcard matches
+OUTPUT_TOPIC: its many short-lived events reach only the readers that name it.
 
 A group of hooks has several patterns. They are *joined* by spaces, which no pattern contains.
 """
@@ -23,6 +24,7 @@ from tremula.limits.events import (
 from tremula.values.rejection import format_hint
 
 RESERVED_PREFIX: Final = "hooks."
+OUTPUT_TOPIC: Final = "hooks.job.output"
 TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) - 1  # also for patterns
 SUGGESTION_CELLS_MAX: Final = 10_000  # edit distance table cells per suggestion, about 5 ms
 
@@ -125,6 +127,8 @@ def patterns_overlap(left: str, right: str) -> bool:
 
 
 def _overlap(left: str, right: str) -> bool:
+    if OUTPUT_TOPIC in (left, right):
+        return left == right
     a, b = left.split("."), right.split(".")
     for position in range(max(len(a), len(b))):
         # A pattern that ends without ">" matches only topics of the same length.
@@ -141,7 +145,8 @@ def _overlap(left: str, right: str) -> bool:
 def pattern_covers(wide: str, narrow: str) -> bool:
     """Return whether every topic that matches `narrow` also matches `wide`.
 
-    Both must be valid, and `narrow` may be joined.
+    Both must be valid, and `narrow` may be joined. This compares grants, so here a wildcard does
+    cover OUTPUT_TOPIC.
     """
     if " " in narrow:
         return all(_covers(wide, each) for each in split_patterns(narrow))
@@ -240,12 +245,14 @@ def _compile(text: str) -> Callable[[str], bool]:
             return text.__eq__
         # A valid topic that starts with "a.b." has a segment after it; ">" alone is prefix "".
         prefix = text[:-1]
+        if OUTPUT_TOPIC.startswith(prefix):
+            return lambda topic: topic.startswith(prefix) and topic != OUTPUT_TOPIC
         return lambda topic: topic.startswith(prefix)
     parts = [r"[^.]+" if part == "*" else re.escape(part) for part in segments]
     if segments[-1] == ">":
         parts[-1] = r".+"
     match = re.compile(r"\.".join(parts), re.DOTALL).fullmatch
-    return lambda topic: match(topic) is not None
+    return lambda topic: match(topic) is not None and topic != OUTPUT_TOPIC
 
 
 def _distance_max(left: str, right: str) -> int:

@@ -147,7 +147,9 @@ def workflow_begin(group: str, run: Count, token: Count) -> t.Begun:
     then suspends it until one of its entries stops waiting."""
 
 
-@_from_worker("workflow.step", "operations:step", GROWS, vetoed=ALL_EFFECTS, arguments_since=(12,))
+@_from_worker(
+    "workflow.step", "operations:step", GROWS, vetoed=ALL_EFFECTS, arguments_since=(12, 16)
+)
 def workflow_step(
     group: str,
     run: Count,
@@ -160,9 +162,11 @@ def workflow_step(
     error: str | None = None,
     retry_ms: Count | None = None,
     call: t.CallDetails | None = None,
+    start: Count | None = None,
 ) -> t.Recorded:
     """Record an attempt of a step with its effects. An error without `retry_ms` is final. A
-    cancellation interrupts the step and discards its effects, unless `is_cleanup` is set."""
+    cancellation interrupts the step and discards its effects, unless `is_cleanup` is set. A success
+    keeps the live output of `start`, and all other output of the step is dropped."""
 
 
 @_from_worker("workflow.wait", "waits:wait", GROWS, also="sources", arguments_since=(12, 12))

@@ -12,6 +12,7 @@ first.
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
@@ -63,6 +64,8 @@ class SubmittedJob:
     failures: tuple[Failure, ...] = ()  # the failed attempts, each with `number` and `error`
     progress: int | None = None  # the percentage that it reported last
     log: str = ""  # the text that it logged
+    output: tuple[Any, ...] = ()
+    """The values and the text that its followers keep. Adjacent text is joined."""
 
     @property
     def run_id(self) -> str:
@@ -83,6 +86,7 @@ class FakeJobs:
         self._times: dict[int, _Times] = log.new_table()
         self._defaults: dict[str, dict[str, dict[str, Any]]] = {}  # by queue, and name or pattern
         self._given: dict[int, dict[str, Any]] = {}  # the options as submitted, with their nulls
+        self._batches: dict[int, int] = {}  # of output, by running job
 
     def define(self, queue: str, defaults: dict[str, dict[str, Any]]) -> None:
         """Register functions by name or pattern. Unfinished jobs get their options too."""
@@ -103,9 +107,9 @@ class FakeJobs:
 
     def start(self, job_id: int) -> SubmittedJob:
         attempt = self.by_id[job_id].attempt + 1
-        return self.update(
-            job_id, state="running", attempt=attempt, started_ms=self._log.wall_ms(), log=""
-        )
+        self._batches.pop(job_id, None)
+        self.update(job_id, log="", output=())
+        return self.update(job_id, state="running", attempt=attempt, started_ms=self._log.wall_ms())
 
     def forget_finished(self, kept: int) -> None:
         finished = [job.id for job in self.by_id.values() if job.ended_ms is not None]
@@ -257,8 +261,28 @@ class FakeJobs:
         rows = [row for row in rows if tag is None or tag in row["tags"]]
         return [row for row in rows if filters.items() <= row.items()][:limit]
 
+    def write_output(
+        self, queue: str, job_id: int, token: int, step: str, start: int, batch: int, data: str
+    ) -> bool:
+        job = self._find(queue, job_id)
+        if job.state != "running" or token != job.attempt:
+            raise Rejected("fenced", f"the lease with token {token} has expired")
+        if batch < self._batches.get(job_id, 0):
+            return False
+        self._batches[job_id] = batch + 1
+        output = list(job.output)
+        for item in json.loads(data):
+            if isinstance(item, str) and output and isinstance(output[-1], str):
+                output[-1] += item
+            else:
+                output.append(item)
+        self.update(job_id, output=tuple(output))
+        return True
+
     def settle(self, job: SubmittedJob, outcome: Outcome) -> None:
         """End the attempt of a running job."""
+        if self._batches.pop(job.id, 0) and not isinstance(outcome, Succeeded):
+            self.update(job.id, output=())
         if isinstance(outcome, Succeeded):
             self.update(
                 job.id, state="completed", result=outcome.result, ended_ms=self._log.wall_ms()
@@ -307,7 +331,7 @@ def policy(job: SubmittedJob) -> dict[str, Any]:
 
 
 def _describe(job: SubmittedJob) -> dict[str, Any]:
-    fields = {name: value for name, value in vars(job).items() if name != "options"}
+    fields = {name: value for name, value in vars(job).items() if name not in ("options", "output")}
     return fields | {
         "priority": priority_of(_rank(job)),
         "tenant": job.options.get("tenant"),

@@ -80,6 +80,7 @@ class FakeState:
             "job.list": self.jobs.listing,
             "job.find": lambda *args: [row["id"] for row in self.jobs.listing(*args)],
             "job.wait": self.jobs.wait,
+            "job.output": self.jobs.write_output,
             "job.cancel": self.jobs.cancel,
             "workflow.show": self.runs.show,
         }

@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import count
 from typing import Any, Final
 
 from tremula import errors
@@ -67,6 +68,8 @@ class RunAttempt:
         self.runtime = runtime
         self.queue = queue
         self.job_id = job_id
+        self.token = token
+        self.starts = count(1)  # numbers the starts of steps, for their output
         self.traceparent = traceparent
         self.started_at = runtime.now()
         self.outcome: Exception | None = None  # for the worker, once the function has unwound
@@ -174,9 +177,9 @@ class RunAttempt:
                     raise self.give_up(error.message()) from None
                 if not is_temporary(error):
                     raise
-                # Only a step's result is worth resending, because the step would otherwise run
-                # again.
-                if request != "workflow.step":
+                # Only a step's result and output are worth resending, because the step would
+                # otherwise run again.
+                if request not in ("workflow.step", "job.output"):
                     raise self.postpone(error.message()) from None
                 if self.runtime.now() >= resend_until:
                     lacks_space = isinstance(error, errors.DiskFull | errors.QuotaExceeded)

@@ -35,6 +35,7 @@ from tremula.workflows.declared_errors import DeclaredErrors
 from tremula.workflows.entries import COMPLETED, FAILED, WAITING, ReplayEntry
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import RunningStep, StepStopped
+from tremula.workflows.step_output import StepOutput
 from tremula.workflows.step_store import StepTransaction
 from tremula.workflows.types import Step, StepFailed, StepOptions
 
@@ -147,14 +148,16 @@ class StepCall(JournaledCall):
         transaction = StepTransaction(
             self._context, self.attempt.runtime, running, is_interruptible=self._is_interruptible()
         )
+        output = StepOutput(self.attempt, self._context, self.name, running)
         effects: list[Effect] = []
         token = causes.CURRENT.set(transaction.hook)
         has_returned = False
         try:
-            returned = await self._call_function(number, running, transaction)
+            returned = await self._call_function(number, running, transaction, output)
             has_returned = True
             result, effects = results.split(returned, self._result_type)
             transaction.prepare()
+            start = await output.flush()
         except (Exception, SystemExit) as error:
             transaction.close([])
             declared = None if has_returned or running.should_stop else self._class_of(error)
@@ -180,9 +183,11 @@ class StepCall(JournaledCall):
             return
         finally:
             effects = transaction.close(effects)
+            output.close()
             causes.CURRENT.reset(token)
         try:
-            await self._record(result=result, units=self.attempt.units(effects, traceparent))
+            units = self.attempt.units(effects, traceparent)
+            await self._record(result=result, units=units, start=start)
         except REFUSALS as error:
             if error.code in read_sets.RETRIED:
                 await self._back_off(error.message())
@@ -254,7 +259,7 @@ class StepCall(JournaledCall):
         await self.attempt.runtime.sleep(delay_s)
 
     async def _call_function(
-        self, number: int, running: RunningStep, transaction: StepTransaction
+        self, number: int, running: RunningStep, transaction: StepTransaction, output: StepOutput
     ) -> Any:
         is_repeated = self.running is not None or self.entry is not self.unstarted_entry
         may_have_run = is_repeated or not self.journal.begun.has_all_steps
@@ -269,7 +274,9 @@ class StepCall(JournaledCall):
 
         begun = self.journal.begun
         key = f"{begun.submitted_ms}-{self.attempt.job_id}-{begun.restarts}-{self.name}"
-        step = Step(self.name, number, key, should_stop, transaction.open, may_have_run)
+        step = Step(
+            self.name, number, key, should_stop, transaction.open, may_have_run, output.open
+        )
         token = CURRENT_STEP.set(step)
         try:
             return await self.attempt.runtime.run_step(running)
@@ -298,8 +305,9 @@ class StepCall(JournaledCall):
         units: Sequence[Any] = (),
         error: str | None = None,
         retry_ms: int | None = None,
+        start: tuple[int, ...] = (),
     ) -> None:
-        """Write an attempt to the journal. `units` has its effects.
+        """Write an attempt to the journal. `units` has its effects, and `start` names its output.
 
         An error without `retry_ms` is final.
         """
@@ -316,6 +324,7 @@ class StepCall(JournaledCall):
             result,
             error,
             retry_ms,
+            last=start,
         )
         entry.attempts = 0 if earlier is None else earlier.attempts
         # Without an error, WAITING is a wait after a conflict, which uses no attempt.

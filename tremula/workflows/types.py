@@ -13,6 +13,7 @@ from tremula.runtime.api.async_store import AsyncStore
 from tremula.runtime.api.exceptions import GiveUp
 from tremula.runtime.api.store import Store
 from tremula.runtime.calls.current_step import CURRENT_STEP
+from tremula.runtime.calls.output import Output
 from tremula.values import typed_json
 from tremula.values.error_types import error_type_of
 from tremula.values.typed_json.shapes import without_python_names
@@ -160,6 +161,7 @@ class Step(_StepFields):
     _should_stop: Callable[[], bool]  # not a field, because programs unpack the three fields
     _open_store: Callable[[], Store] | None
     _may_have_run: bool
+    _open_output: Callable[[], Output] | None
 
     def __new__(
         cls,
@@ -169,11 +171,13 @@ class Step(_StepFields):
         should_stop: Callable[[], bool] = bool,
         open_store: Callable[[], Store] | None = None,
         may_have_run: bool = False,
+        open_output: Callable[[], Output] | None = None,
     ) -> Self:
         step = super().__new__(cls, name, attempt, idempotency_key)
         step._should_stop = should_stop
         step._open_store = open_store
         step._may_have_run = may_have_run
+        step._open_output = open_output
         return step
 
     @property
@@ -192,6 +196,13 @@ class Step(_StepFields):
     def async_store(self) -> AsyncStore:
         """`store`, with the types that it has in an async step."""
         return cast(AsyncStore, self.store)
+
+    @property
+    def output(self) -> Output:
+        """Takes text and values for the run's followers, who keep them if this start commits."""
+        if self._open_output is None:
+            raise RuntimeError("only a step that run.step has started has output")
+        return self._open_output()
 
     @property
     def cancelled(self) -> bool:

@@ -123,6 +123,7 @@ export type JobOptions = { priority?: "critical" | "high" | "low" | "normal" | I
 export type JobOutcome = { state: "cancelled" | "completed" | "dead" | "held" | "ready" | "running" | "scheduled"; result: string | null; error: string | null; result_encoding?: "base64" | "utf-8" };
 /** The time limits, the retry options and the rate of a job. */
 export type JobPolicy = { timeout_ms?: Integer | null; max_attempts?: Integer | null; backoff_ms?: Array<Integer> | null; backoff_max_ms?: Integer | null; max_age_ms?: Integer | null; expires_ms?: Integer | null; rate_jobs?: Integer | null; rate_ms?: Integer | null };
+export type JobTicket = { after: Integer; number: Integer; ticket: string; expires_ms: Integer; id: Integer };
 export type JobsCancelled = { cancelled: Integer; unchanged?: { [name: string]: Array<Integer> }; continuing?: Orphans; cancelled_children?: Orphans };
 export type JobsRetried = { retried: Integer; unchanged?: { [name: string]: Array<Integer> }; needs_force?: Array<Integer>; paused_queues?: Array<string> };
 /** One operation, such as `{"put": {"key": "a", "value": "1"}}`. */
@@ -164,6 +165,8 @@ export type Objection = { operation: string; about: string | null; reason: strin
 export type Orphan = { id: Integer; queue: string; name: string; parent: Integer };
 /** The work that continues below dead runs. */
 export type Orphans = { jobs: Array<Orphan>; calls_of: Array<Integer>; more: boolean };
+/** Where the events of a job begin. */
+export type OutputPosition = { after: Integer; number: Integer };
 /** A partition of a consumer group. */
 export type Partition = { partition: Integer; owner: string | null; token: Integer; next_owner: string | null; floor: Integer };
 /** The pause of a circuit breaker. If several nodes have one, that which ends last. */
@@ -369,7 +372,9 @@ export interface Routes {
   "GET /queues/{queue}/jobs": { input: { path: { queue: string }; query?: { state?: string; name?: string; key?: string; concurrency_key?: string; unique_key?: string; tenant?: string; tag?: string; error?: string; search?: string; text?: string; from_ms?: Integer; to_ms?: Integer; runs?: boolean; order?: string; limit?: Integer; level?: "linearizable" | "local"; after?: Integer } }; output: Array<Job> };
   "POST /queues/{queue}/jobs": { input: { path: { queue: string }; body: { name: string; payload?: unknown | null; payload_encoding?: "base64" | "utf-8" | null; content_type?: string | null; headers?: { [name: string]: string } | null; priority?: "critical" | "high" | "low" | "normal" | Integer | null | null; delay_ms?: Integer | null | null; timeout_ms?: Integer | null | null; max_attempts?: Integer | null | null; backoff_ms?: Array<Integer> | null | null; backoff_max_ms?: Integer | null | null; max_age_ms?: Integer | null | null; expires_ms?: Integer | null | null; rate_jobs?: Integer | null | null; rate_ms?: Integer | null | null; at_ms?: Integer | null | null; deadline_ms?: Integer | null | null; key?: string | null | null; concurrency_key?: string | null | null; concurrency?: Integer | null | null; tenant?: string | null | null; rate_key?: string | null | null; debounce_ms?: Integer | null | null; debounce_max_ms?: Integer | null | null; unique_key?: string | null | null; unique_ms?: Integer | null | null; if_exists?: "cancel" | "refuse" | "replace" | "reschedule" | "return" | null | null; delay?: string | null; at?: string | null; unique?: boolean | string | null; tags?: Array<string> | string | null; timeout?: string | null; backoff?: Array<string> | string | null; max_age?: string | null; deadline?: string | null; expires?: string | null; backoff_max?: string | null; rate?: string | null; debounce?: string | null; debounce_max?: string | null } }; output: Submitted };
   "GET /queues/{queue}/jobs/{id}": { input: { path: { queue: string; id: Integer }; query?: { level?: "linearizable" | "local" } }; output: JobDetails };
+  "POST /queues/{queue}/jobs/{id}/follow": { input: { path: { queue: string; id: Integer } }; output: OutputPosition };
   "GET /queues/{queue}/jobs/{id}/outcome": { input: { path: { queue: string; id: Integer }; query?: { wait?: Integer } }; output: { outcome: JobOutcome | null } };
+  "POST /queues/{queue}/jobs/{id}/ticket": { input: { path: { queue: string; id: Integer }; body?: { lifetime_ms?: Integer | null } }; output: JobTicket };
   "POST /queues/{queue}/move": { input: { path: { queue: string }; body: { ids: Array<Integer>; to: string } }; output: { moved: Integer } };
   "POST /queues/{queue}/progress": { input: { path: { queue: string }; body: { member: string; receipt: string; percent?: Integer | null; text?: string | null } }; output: { is_active: boolean } };
   "POST /queues/{queue}/prune": { input: { path: { queue: string } }; output: { deleted: Integer } };
@@ -397,7 +402,7 @@ export interface Routes {
   "POST /schedules/{name}/run": { input: { path: { name: string }; body?: { from_ms?: Integer | null; to_ms?: Integer | null } }; output: { times: Integer } };
   "GET /status": { input: {  }; output: Status };
   "GET /story": { input: { query: { key: string; before?: Integer; limit?: Integer; level?: "linearizable" | "local" } }; output: Story };
-  "POST /tickets": { input: { body: { pattern: string; lifetime_ms?: Integer | null } }; output: Ticket };
+  "POST /tickets": { input: { body: { pattern: string; lifetime_ms?: Integer | null; key?: string | null; key_prefix?: string | null } }; output: Ticket };
   "GET /tokens": { input: { query?: { after?: string; level?: "linearizable" | "local"; limit?: Integer; search?: string } }; output: Array<Token> };
   "POST /tokens": { input: { body: { name: string; grants?: Array<string> | null; roles?: Array<string> | null; lifetime_ms?: Integer | null; is_certificate?: boolean | null; quota_bytes?: Integer | null } }; output: CreatedToken };
   "GET /tokens/{name}": { input: { path: { name: string }; query?: { level?: "linearizable" | "local" } }; output: Token };
@@ -473,6 +478,7 @@ export const KEYED_ROUTES: ReadonlySet<string> = new Set([
   "POST /queues/{queue}/cancel",
   "POST /queues/{queue}/change",
   "POST /queues/{queue}/jobs",
+  "POST /queues/{queue}/jobs/{id}/follow",
   "POST /queues/{queue}/move",
   "POST /queues/{queue}/progress",
   "POST /queues/{queue}/prune",

@@ -26,6 +26,7 @@ from cluster.cli.framework.paging import MaxResults
 from cluster.cli.framework.session import BreakGlass, Cli, Wide, Yes, parameter
 from cluster.cli.jobs import worker as job_worker
 from cluster.cli.jobs.exact_values import ExactJobHandle
+from cluster.cli.jobs.following import follow_job
 from cluster.cli.jobs.leftovers import Children, Leftovers
 from cluster.cli.jobs.option_flags import Command, with_job_options
 from cluster.core.machine.access.grants import Need
@@ -242,6 +243,12 @@ async def wait_command(
         await client.request("ping")  # Fail if there is no cluster, instead of waiting for one.
         result = await _wait_for_result(cli, context, ExactJobHandle(client, queue, identity))
     _print_result(cli.out, result, {"queue": queue, "id": identity})
+
+
+async def _follow(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
+    """Print a job's live output until it ends. A pipe gets only the committed text, at the end."""
+    async with cli.client() as client:
+        await follow_job(cli.out, client.job(queue, identity))
 
 
 async def _wait_for_result(
@@ -481,6 +488,7 @@ COMMANDS = {
     "job list": _with_filters(_list),
     "job show": _show,
     "job wait": wait_command,
+    "job follow": _follow,
     "job cancel": _with_filters(_cancel, every=All, yes=Yes),
     "job retry": _with_filters(_retry, every=All, yes=Yes),
     "job move": _with_filters(_move, every=All, yes=Yes),

@@ -15,6 +15,7 @@ from cluster.cli.framework.files import PayloadFile, value_bytes
 from cluster.cli.framework.session import BreakGlass, Cli
 from cluster.cli.jobs import QueueArgument
 from cluster.cli.jobs.exact_values import ExactJobHandle, exact_content
+from cluster.cli.jobs.following import follow_job
 from cluster.cli.jobs.leftovers import Children, Leftovers
 from cluster.cli.jobs.run_report import print_run, state_of
 from tremula.client import Client
@@ -75,6 +76,13 @@ async def _wait(cli: Cli, context: typer.Context, queue: QueueArgument, run: Run
     async with cli.client() as client:
         found = await _find(client, queue, run)
     await jobs.wait_command(cli, context, queue, found["id"])
+
+
+async def _follow(cli: Cli, queue: QueueArgument, run: RunArgument) -> None:
+    """Print a run's live output and status until it ends. A pipe gets only the committed text."""
+    async with cli.client() as client:
+        found = await _find(client, queue, run)
+        await follow_job(cli.out, client.job(queue, found["id"]))
 
 
 async def _cancel(
@@ -174,6 +182,7 @@ COMMANDS = {
     "workflow list": jobs.COMMANDS["job list"],
     "workflow show": _show,
     "workflow wait": _wait,
+    "workflow follow": _follow,
     "workflow signal": _signal,
     "workflow cancel": _cancel,
     "workflow retry": _retry,

@@ -10,20 +10,25 @@ those of them to hide, and a function that returns the needs for seeing them.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from functools import cache, lru_cache
 from typing import Any, Final
 
-from cluster.core.access.rules import Needs, Quote, feature_rules
-from cluster.core.machine.access.grants import ALL_NAMES, ALL_TOPICS, Need
+import apsw
+
+from cluster.core.access.rules import Needs, Quote, feature_rules, needs_for_origin
+from cluster.core.machine.access.grants import ALL_NAMES, ALL_TOPICS, Need, concealed
 from hooks.attempts.job_submission import EVENT_TYPE, delivery_of
 from hooks.configuration.terms import ExecutionMode
 from hooks.replicated.switches import FAILED_FOR_LONG
+from pubsub.group_state import job_tables
 from tremula.events.addressing import CALLED, TIMER_FIRED
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event, PublishedData
 from tremula.events.key_changes import KEY_CHANGED
-from tremula.events.topics import pattern_covers, patterns_overlap, split_patterns
+from tremula.events.topics import OUTPUT_TOPIC, pattern_covers, patterns_overlap, split_patterns
+from tremula.jobs.validation import QUEUE_PREFIX
 
 Keys = tuple[str, str | None]
 """The scope and the end of a `Need`: one key, or a range."""
@@ -34,6 +39,7 @@ ALL_DATA: Final = (
 )  # fmt: skip
 _KEY_EVENTS: Final = "hooks.kv.>"
 _JOB_EVENTS: Final = "hooks.job.>"
+_JOB_KEY: Final = re.compile("[1-9][0-9]{0,17}")
 
 
 @lru_cache(256)
@@ -50,7 +56,7 @@ def needs_for_pattern(
     quotes = not is_redacted and any(patterns_overlap(topic, pattern) for topic in all_quotes())
     if quotes or patterns_overlap(_KEY_EVENTS, pattern):
         needs.append(Need("keys.read", *keys))
-    if quotes or patterns_overlap(_JOB_EVENTS, pattern):
+    if quotes or patterns_overlap(f"{_JOB_EVENTS} {OUTPUT_TOPIC}", pattern):
         needs.append(Need("jobs.read", ALL_NAMES))
     if quotes:
         needs.append(Need("topics.read", ALL_TOPICS))
@@ -83,6 +89,25 @@ def needs_for_job(job: Event) -> Needs:
         return needs_for_event(delivery_of(job)[0].event)
     except ValueError:
         return ALL_DATA
+
+
+def needs_for_output(key: object, connection: apsw.Connection) -> list[Need]:
+    """Return the needs for following the job whose id is `key`, or none if there is no such job."""
+    if not (isinstance(key, str) and _JOB_KEY.fullmatch(key)):
+        return []
+    job_id = int(key)
+    group = connection.execute(
+        "SELECT g.name FROM jobs AS j JOIN consumer_groups AS g ON g.id = group_id WHERE j.id = ?",
+        (job_id,),
+    ).get
+    if group is None:
+        return []
+    needs = [Need("jobs.read", group.removeprefix(QUEUE_PREFIX))]
+    needs += needs_for_origin(connection, job_id, is_worker=False)
+    has_event = job_tables.summary_of(connection, job_id).content_type == EVENT_TYPE
+    if has_event and (job := job_tables.event_of(connection, group, job_id)) is not None:
+        needs += needs_for_job(job)
+    return list(concealed(needs))
 
 
 def needs_for_submitter(policy: Mapping[str, Any]) -> Needs:

@@ -23,7 +23,13 @@ import apsw
 
 from cluster.core.access import group_permissions
 from cluster.core.access.arguments import Args, named
-from cluster.core.access.event_permissions import ALL_DATA, ALL_KEYS, Keys, needs_for_pattern
+from cluster.core.access.event_permissions import (
+    ALL_DATA,
+    ALL_KEYS,
+    Keys,
+    needs_for_output,
+    needs_for_pattern,
+)
 from cluster.core.access.rules import Needs, NeedsFunction, feature_rules
 from cluster.core.machine.access.grants import ADMIN, ALL_TOPICS, Grant, Need
 from hooks.attempts.job_submission import EVENT_TYPE
@@ -32,6 +38,7 @@ from pubsub.log import last_revision
 from pubsub.publishing import replies
 from tremula.errors import LimitExceeded, Malformed, Overloaded
 from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
+from tremula.events.topics import OUTPUT_TOPIC
 from tremula.limits.events import RENEWED_MEMBERS_MAX
 from tremula.protocol import REQUEST_TEXT_MAX, prefix_range
 from tremula.requests import REQUESTS, Request
@@ -202,6 +209,8 @@ def _subscribe(args: Args, connection: apsw.Connection) -> Needs:
     prefix = args.get("watch") or args.get("key_prefix")
     if queue is not None and args.pattern == SYSTEM_TOPICS[JOB_CANCELLING]:
         return (Need("jobs.read", as_text(queue)),)
+    if args.pattern == OUTPUT_TOPIC and (needs := needs_for_output(key, connection)):
+        return needs
     if key is not None:
         return _unredacted_read(args.pattern, (as_text(key), None))
     keys = prefix_range(as_text(prefix)) if isinstance(prefix, str) and prefix else ALL_KEYS

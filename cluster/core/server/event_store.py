@@ -22,7 +22,7 @@ from pubsub.log import read_one
 from tremula.errors import Compacted, HistoryChanged
 from tremula.events import ancestry
 from tremula.events.event import Event
-from tremula.events.topics import Pattern
+from tremula.events.topics import OUTPUT_TOPIC, Pattern
 from tremula.limits.events import (
     QUERY_EXAMINED_MAX,
     READ_BYTES_MAX,
@@ -54,9 +54,8 @@ def read(
         if lost is not None:
             raise Compacted(lost.first_revision)
     next_revision = found[-1].revision + 1 if found else from_revision
-    if pattern is not None:
-        matches = Pattern(pattern).matches
-        found = [event for event in found if matches(event.topic)]
+    matches = Pattern(pattern or ">").matches
+    found = [event for event in found if matches(event.topic)]
     return found, next_revision, node.machine.revision
 
 
@@ -152,6 +151,8 @@ def _query(
         None if pattern is None else Pattern(pattern),
         *(fields.get(name) for name in ("key", "actor", "correlation_id", "causation_id")),
     )
+    if pattern is None:  # as for the pattern ">"
+        wanted = wanted._replace(accepts=lambda event: event.topic != OUTPUT_TOPIC)
     find = partial(
         event_query.query,
         limit=limit,

@@ -52,6 +52,8 @@ from tremula.events.event import (
     with_field,
 )
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
+from tremula.events.output import OutputData
+from tremula.events.topics import OUTPUT_TOPIC
 from tremula.jobs.validation import QUEUE_PREFIX
 
 Data = tuple[Any, ...]
@@ -76,7 +78,7 @@ _QUOTED_AT: Final = {
     **dict.fromkeys(_LOCKS, LockData.VALUE),
 }
 """The position of the item that may quote a value, by topic."""
-_TRACED: Final = (*_QUOTED_AT, REPLAYED, REDRIVEN, SUBMITTED, KEY_CHANGED)
+_TRACED: Final = (*_QUOTED_AT, REPLAYED, REDRIVEN, SUBMITTED, KEY_CHANGED, OUTPUT_TOPIC)
 # A stored event starts with the header of a four-item array, and the code of its topic.
 _HAS_TRACED_EVENT: Final = re.compile(
     b"\x94[%s]" % re.escape(bytes(code for code, name in SYSTEM_TOPICS.items() if name in _TRACED))
@@ -107,6 +109,10 @@ def erased_data(topic: str, data: Sequence[Any]) -> Data:
         return with_field(data, CarrierData.DATA, carried)
     if topic == KEY_CHANGED:  # the hook service reads a value that is still current from the store
         return tuple(KeyChange.of(tuple(data)).without_values())
+    if topic == OUTPUT_TOPIC:
+        output = OutputData.of(tuple(data))
+        step, content = output.step and ERASED_TEXT, output.data and ERASED_TEXT
+        return tuple(output._replace(step=step, data=content))
     if not topic.startswith("hooks."):
         return (b"", ERASED_TYPE, None, *data[PublishedData.SCHEMA_VERSION :])
     at = _QUOTED_AT.get(topic)
@@ -204,8 +210,8 @@ class Tracer:
         if topic == _FAILED:
             failed_event = data[FailedData.REVISION : FailedData.ATTEMPTS]
             return self.is_target(*failed_event) or self.is_marked(data[FailedData.REVISION])
-        if topic == _DEAD:
-            return self._reaches_dead_job(event)
+        if topic in (_DEAD, OUTPUT_TOPIC):
+            return self._reaches_job(event)
         if topic == REPLAYED:
             return self.is_marked(data[ReplayData.REVISION])
         if topic == SUBMITTED:
@@ -232,7 +238,7 @@ class Tracer:
             and self._question in event.headers.items()
         )
 
-    def _reaches_dead_job(self, event: Event) -> bool:
+    def _reaches_job(self, event: Event) -> bool:
         erasure = self.erasure
         job_id = event.data[JobData.ID]
         if self._version < origin_table.SINCE:

@@ -21,6 +21,8 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.features.workflows import cleanups
 from cluster.features.workflows.table import EntryRow, RunRow
+from pubsub.group_state import job_outputs
+from tremula.events.output import STATUS
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.workflows import RECEIPTS_MAX
 from tremula.values.arguments import is_count, malformed
@@ -145,3 +147,5 @@ def set_status(apply: ApplyContext, run_id: int, status: str) -> None:
         " ON CONFLICT DO UPDATE SET status = ?2",
         (run_id, status),
     )
+    if run_id in apply.followed_jobs:
+        job_outputs.emit(apply, run_id, STATUS, data=status)

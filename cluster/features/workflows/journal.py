@@ -72,7 +72,7 @@ def leased_run(apply: ApplyContext, group: str, run_id: int, token: int) -> RunR
     for jobs, is_erased, attempt, losses, handler, *row in leases:
         if is_erased and apply.version >= details.SINCE:
             break  # its attempt may still have the erased data, and must not store it again
-        if run_id in _job_ids(jobs):
+        if run_id in leased_ids(jobs):
             run = RunRow(run_id) if row[0] is None else RunRow(*row)
             run.handler = handler
             # A suspicion is a loss that uses no attempt.
@@ -83,7 +83,7 @@ def leased_run(apply: ApplyContext, group: str, run_id: int, token: int) -> RunR
 
 
 @lru_cache(64)
-def _job_ids(lease: bytes) -> frozenset[int]:
+def leased_ids(lease: bytes) -> frozenset[int]:
     """Unpack the jobs of a lease. Each of their steps needs this."""
     return frozenset(job[0] for job in msgpack.unpackb(lease))
 

@@ -37,6 +37,7 @@ from pubsub.group_state import (
     contention,
     deadlines,
     job_definitions,
+    job_outputs,
     job_tables,
     rates,
 )
@@ -112,6 +113,7 @@ def step(
     error: Any = None,
     retry_ms: Any = None,
     call: Any = None,
+    start: Any = None,
 ) -> list[Any] | Rejection:
     """Apply `workflow.step`: record one attempt of a step, and commit its effects. Hot path."""
     if not (_is_duration(took_ms) and (retry_ms is None or _is_duration(retry_ms))):
@@ -127,6 +129,8 @@ def step(
         return entry
     if entry.state != READY:
         return journal.keep(apply, run, entry, call)
+    if start is not None and not job_outputs.is_open(apply.connection, run.id, name, start):
+        return Rejection("fenced", "the output of this start was dropped")
     entry.attempts += 1
     entry.started_ms = min(entry.started_ms, apply.wall_ms - took_ms)
     entry.result = result
@@ -150,6 +154,8 @@ def step(
         state = WAITING
         entry.due_ms = apply.steady_ms + retry_ms
     contention.withdraw(apply, member)
+    if run.id in apply.followed_jobs:
+        job_outputs.close_epoch(apply, run.id, name, start if state == COMPLETED else None)
     return journal.save(apply, run, entry, state, call, size)
 
 

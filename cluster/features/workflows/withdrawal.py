@@ -13,6 +13,7 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.features.workflows import details, journal, signals, table
 from cluster.features.workflows.table import EntryRow, RunRow, Task
+from pubsub.group_state import job_outputs
 from tremula.limits.events import DELAY_MS_MAX, NAME_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -45,6 +46,8 @@ def interrupt(
     if kind in ("step", "call") and entry.state == COMPLETED:  # its effects are applied
         return journal.keep(apply, run, entry, call)
     _release(apply, entry)
+    if run.id in apply.followed_jobs:
+        job_outputs.close_epoch(apply, run.id, name)
     if took_ms is not None:
         entry.attempts += 1
         entry.started_ms = min(entry.started_ms, apply.wall_ms - took_ms)

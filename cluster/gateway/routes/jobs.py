@@ -12,6 +12,7 @@ from starlette.responses import Response
 from cluster.core.api.validation import fields_of
 from cluster.gateway.requests.arguments import arguments_of, parse_text, scalar_type
 from cluster.gateway.requests.route_call import RouteCall, json_response
+from tremula.client.api.jobs.following import create_ticket
 from tremula.errors import Overloaded, Timeout, UnknownRequest
 from tremula.jobs.previews import TIMEOUT_MS, explain_cancel, explain_retry
 from tremula.requests.types.jobs import JobFilter
@@ -38,6 +39,15 @@ async def outcome(call: RouteCall) -> Response:
     """`GET /queues/QUEUE/jobs/ID/outcome?wait=30`."""
     found = await call.poll("job.wait", call.path["queue"], call.number("id"))
     return json_response({"outcome": found})
+
+
+async def ticket(call: RouteCall) -> Response:
+    """`POST /queues/QUEUE/jobs/ID/ticket`: `{"lifetime_ms": 60000}`."""
+    queue, lifetime_ms = call.path["queue"], call.fields.get("lifetime_ms")
+    created = await create_ticket(
+        lambda name, args: call.send_request(name, *args), queue, call.number("id"), lifetime_ms
+    )
+    return json_response(created)
 
 
 async def cancel(call: RouteCall) -> Response:

@@ -13,7 +13,9 @@ from typing_extensions import TypedDict
 from cluster.gateway.schemas import Encoding, Payload
 from tremula.jobs.declaration import DECLARED, OLDEST_FIRST, type_of
 from tremula.requests.types import jobs
-from tremula.requests.types.base import Count, Doc, Duration, Headers, closed, with_fields
+from tremula.requests.types.access import TicketLifetime
+from tremula.requests.types.base import Count, Doc, Duration, Headers, Time, closed, with_fields
+from tremula.requests.types.output import OutputPosition
 from tremula.values import units
 
 _JSON_TYPES: Final[dict[object, Any]] = {
@@ -90,3 +92,13 @@ class JobsRetried(TypedDict, total=False):
     unchanged: jobs.IdsByState
     needs_force: jobs.NeedsForce
     paused_queues: list[str]
+
+
+class JobTicketRequest(TypedDict, total=False):
+    lifetime_ms: TicketLifetime | None
+
+
+class JobTicket(OutputPosition):
+    ticket: Annotated[str, Doc("The secret, for `?ticket=` of `GET /events/stream`.")]
+    expires_ms: Time
+    id: Annotated[int, Doc("The job id, which is the `key` of the stream.")]

@@ -39,7 +39,13 @@ from tremula.client.connection.link import Link
 from tremula.client.connection.options import ClientOptions
 from tremula.client.facades.lifetime import Lifetime
 from tremula.client.facades.portal import CrossThreadBuffer, Portal
-from tremula.client.facades.proxy import Proxy, SharedAttribute, SharedIterator, SharedMethod
+from tremula.client.facades.proxy import (
+    Proxy,
+    SharedAttribute,
+    SharedIterator,
+    SharedMethod,
+    SharedStream,
+)
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -232,6 +238,8 @@ class JobHandleFacade(Facade[JobHandle]):
     move = SharedMethod(JobHandle.move)
     signal = SharedMethod(JobHandle.signal)
     status = SharedMethod(JobHandle.status)
+    follow = SharedStream(JobHandle.follow)
+    create_ticket = SharedMethod(JobHandle.create_ticket)
     timeline = SharedMethod(JobHandle.timeline)
 
     def __init__(

@@ -90,6 +90,7 @@ class Usage:
     """What an attempt has used of its context. This is the mutable part of a frozen context."""
 
     store: Store | None = None
+    output: Any = None  # of a job, once it has used it
     barrier: Barrier | None = None
     key_reader: KeyReader | None = None  # of a hook
     has_client = False

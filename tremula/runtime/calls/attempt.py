@@ -33,7 +33,7 @@ from tremula.runtime.api.exceptions import (
     Stopped,
 )
 from tremula.runtime.api.marks import MARK
-from tremula.runtime.calls import hook_results
+from tremula.runtime.calls import hook_results, output
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import CURRENT, capture_logging, log
@@ -80,6 +80,8 @@ def call_sync(
             return call_async(function, context, is_overdue, begun=returned, is_inline=is_inline)
         attempt.accept(returned)
         attempt.check_hazards()
+    if context.usage.output is not None:
+        return output.end_sync_job(context.usage.output, attempt.outcome)
     return attempt.outcome
 
 
@@ -97,6 +99,8 @@ async def call_async(
         attempt.enter_middleware(is_inline)
         attempt.accept(await resolve(attempt.call(function) if begun is None else begun))
         attempt.check_hazards()
+    if context.usage.output is not None:
+        return await output.end_job(context.usage.output, attempt.outcome)
     return attempt.outcome
 
 
@@ -185,6 +189,8 @@ class _Attempt:
         is_stopped = error is not None and not isinstance(error, Exception | SystemExit)
         if error is not None and not is_stopped:
             self.outcome = self._outcome_of_error(error)
+        elif is_stopped and self._context.usage.output is not None:
+            output.close(self._context.usage.output)
         try:
             if self.is_async and not is_stopped and self._is_overdue and self._is_overdue():
                 self._on_late_end()

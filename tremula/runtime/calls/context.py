@@ -31,6 +31,7 @@ from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.api.store import Store
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed, Postponed
+from tremula.runtime.calls.output import Output, Start
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.tasks.callables import ON_ASYNCIO
 from tremula.runtime.tasks.causes import Cause
@@ -123,6 +124,25 @@ class JobContext(HookContext):
             )
         return cast(Store, step.store)
 
+    @property
+    def output(self) -> Output:
+        """Takes text and values for the job's followers, who keep them only if this start commits.
+
+        In a workflow it is `current_step().output`, and only a step may use it.
+        """
+        if self.usage.in_workflow:
+            if (step := CURRENT_STEP.get()) is None:
+                raise GiveUp(
+                    "a replay would repeat what a workflow writes: use current_step().output"
+                    " inside a function that run.step calls, or run.set_status"
+                )
+            return cast(Output, step.output)
+        if self.usage.output is None:
+            start = Start(self.queue, self.id, self.fencing_token)
+            # Threads may race to add one, and all use the first.
+            vars(self.usage).setdefault("output", Output(start, self, lambda: self._is_async))
+        return cast(Output, self.usage.output)
+
     def progress(self, percent: int | None = None, text: str = "") -> bool:
         """Report progress and add a line to the log, without waiting. Return False if cancelled.
 
@@ -138,7 +158,8 @@ class JobContext(HookContext):
     def complete(self, result: object = None, effects: Iterable[Effect] = ()) -> Any:
         """Complete the job, at the latest when the function ends. Await it in an async one."""
         # With a store, the completion must wait for the transaction, which may conflict.
-        if self.leased is None or self.usage.store is not None:
+        # Output must be flushed first.
+        if self.leased is None or self.usage.store is not None or self.usage.output is not None:
             given = [Effect(name, tuple(arguments)) for name, arguments in as_list(effects)]
             return self._decide(WithEffects(result, given))
         return self.leased.complete(_as_data(result), effects)

@@ -10,6 +10,7 @@ runs functions for them.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -47,6 +48,7 @@ if TYPE_CHECKING:  # most programs and commands do not use jobs
 
     from tremula.client.api.jobs.consumer import Jobs
     from tremula.jobs.options import JobOptions, QueueOptions
+    from tremula.jobs.updates import Update
     from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 
     Result_co = TypeVarWithDefault("Result_co", covariant=True, default=Any)
@@ -166,6 +168,27 @@ class JobHandle(Generic[Result_co]):
             raise Rejected("job_trimmed", f"the status of run {self.id} was deleted to save space")
         status = self._value(run.get("status"))
         return None if status is None else raises_malformed(typed_json.decode)(status, kind)
+
+    def follow(self) -> AsyncIterator[Update]:
+        """Yield the job's output from its beginning, the changes of a run's status, and its end.
+
+        `Transcript` adds the updates up. Raises Rejected("unknown_job") once the job is deleted.
+        """
+        from tremula.client.api.jobs.following import follow
+
+        return follow(self._requesting, self.queue, self.id)
+
+    async def create_ticket(
+        self, *, expires: Duration | None = None, **wait: Unpack[TimeoutOptions]
+    ) -> Details:
+        """Return a ticket with which a browser can follow this job, and nothing else.
+
+        Send it to the page as JSON. `expires` is at most "1h"; the default is ten minutes.
+        """
+        from tremula.client.api.jobs.following import create_ticket
+
+        request = partial(self._requesting.request, **wait)
+        return await create_ticket(request, self.queue, self.id, in_ms("expires", expires, None))
 
     async def timeline(self, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the state of a workflow's run, with its whole journal as `entries`."""

@@ -1,0 +1,86 @@
+"""The batches of a writer, and the updates that a reader derives from them."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from tremula import LimitExceeded, Transcript, Update
+from tremula.events.output import OutputData
+from tremula.events.topics import OUTPUT_TOPIC, Pattern, patterns_overlap
+from tremula.jobs.output_buffer import OutputBuffer
+from tremula.jobs.updates import GAP, UpdateReader
+from tremula.limits.output import OUTPUT_BATCH_BYTES_MAX, OUTPUT_BUFFER_BYTES_MAX
+
+
+def event(number: int, kind: str, data: str | None = None, epoch: int | None = None) -> OutputData:
+    return OutputData("q", 7, number, kind, epoch, None, data, None, None)
+
+
+def test_adjacent_text_is_joined_and_a_batch_stays_until_it_is_acknowledged() -> None:
+    buffer = OutputBuffer()
+    for text in ("a", "", '"\n'):
+        buffer.add_text(text)
+    buffer.add_value('{"n":1}')
+    buffer.add_text("é")
+    first = buffer.next_batch()
+    assert first is not None
+    assert (first.number, json.loads(first.data)) == (0, ['a"\n', {"n": 1}, "é"])
+    buffer.add_text("later")
+    assert buffer.next_batch() is first
+    buffer.acknowledge(first)
+    assert buffer.next_batch() == (1, '["later"]')
+    buffer.acknowledge(first)  # by the other sender
+    assert not buffer.is_empty
+
+
+@pytest.mark.parametrize("character", ["x", "\x01", "\U0001f600"], ids=ascii)
+def test_long_text_is_split_into_batches_within_the_limit(character: str) -> None:
+    buffer, text, received = OutputBuffer(), character * 100_000, ""
+    buffer.add_text(text)
+    while batch := buffer.next_batch():
+        assert len(batch.data.encode()) <= OUTPUT_BATCH_BYTES_MAX
+        received += "".join(json.loads(batch.data))
+        buffer.acknowledge(batch)
+    assert received == text
+
+
+def test_a_refused_write_adds_nothing() -> None:
+    buffer = OutputBuffer()
+    with pytest.raises(LimitExceeded, match="output_batch_bytes_max"):
+        buffer.add_value(json.dumps([0] * OUTPUT_BATCH_BYTES_MAX))
+    with pytest.raises(LimitExceeded, match="output_buffer_bytes_max"):
+        buffer.add_text("x" * OUTPUT_BUFFER_BYTES_MAX)
+    assert not buffer.has_written
+
+
+def test_a_reader_ignores_repeated_events_statuses_and_unknown_types() -> None:
+    reader = UpdateReader()
+    events = [
+        event(1, "status"),
+        event(2, "status", "5"),
+        event(2, "dead"),
+        event(3, "status", "5"),
+    ]
+    events.append(event(4, "newer"))
+    assert [update for each in events for update in reader.read(each)] == [Update("status", 5)]
+
+
+@pytest.mark.parametrize(
+    "missing", [(3, "write", "[]"), (2, "write", "[erased]"), (2, "write", "1")]
+)
+def test_a_gap_discards_what_a_missing_event_may_have_dropped(missing: Any) -> None:
+    reader, transcript = UpdateReader(), Transcript()
+    updates = reader.read(event(1, "write", '["a"]', 1)) + reader.read(event(*missing))
+    for update in updates:
+        transcript.add(update)
+    assert (updates[-1], transcript.text(), transcript.has_gap) == (GAP, "", True)
+
+
+@pytest.mark.parametrize("pattern", [">", "hooks.>", "hooks.job.>", "hooks.job.*", "*.*.output"])
+def test_no_wildcard_matches_output(pattern: str) -> None:
+    assert not Pattern(pattern).matches(OUTPUT_TOPIC)
+    assert not patterns_overlap(pattern, OUTPUT_TOPIC)
+    assert Pattern(OUTPUT_TOPIC).matches(OUTPUT_TOPIC)

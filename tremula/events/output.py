@@ -1,0 +1,52 @@
+"""The events of a job's live output (`hooks.job.output`): their types and their layout.
+
+The type of a job's last event is its final state: "completed", "dead" or "cancelled".
+"""
+
+from typing import Final, NamedTuple
+
+from tremula.events.schema import EventType, Field
+from tremula.events.topics import OUTPUT_TOPIC
+
+WRITE: Final = "write"
+DROP: Final = "drop"
+STATUS: Final = "status"
+ENDS: Final = ("completed", "dead", "cancelled")
+
+OUTPUT_EVENT: Final = EventType(
+    OUTPUT_TOPIC,
+    "The live output, the status or the end of a job that writes output or has a follower. No "
+    "wildcard matches this topic.",
+    {
+        "queue": Field("string", "The queue."),
+        "id": Field("integer", "The job id, which is also the event's key."),
+        "number": Field("integer", "Counts the job's events of this topic, from 1."),
+        "type": Field("string", "What has happened.", (WRITE, DROP, STATUS, *ENDS)),
+        "epoch": Field("integer|null", "The start whose output is written or dropped."),
+        "step": Field("string|null", "The step of that start, unless it is the job's own."),
+        "data": Field(
+            "string|null", "JSON: the status, or an array of written text (strings) and values."
+        ),
+        "origin_topic": Field("string|null", "The topic of the event that the job came from."),
+        "origin_key": Field("string|null", "The key of that event."),
+    },
+)
+
+
+class OutputData(NamedTuple):
+    """The data of one event."""
+
+    queue: str
+    id: int
+    number: int
+    type: str
+    epoch: int | None
+    step: str | None
+    data: str | None
+    origin_topic: str | None
+    origin_key: str | None
+
+    @classmethod
+    def of(cls, data: tuple[object, ...]) -> "OutputData":
+        """Ignore the fields of newer releases."""
+        return cls._make(data[: len(cls._fields)])

@@ -1,0 +1,21 @@
+"""Types of the requests for live output."""
+
+from typing import Annotated
+
+from typing_extensions import TypedDict
+
+from tremula.requests.types.base import Count, Doc
+
+Step = Annotated[str, Doc("The name of a step in the journal, or empty for the job itself.")]
+Start = Annotated[Count, Doc("Higher for each start under the same lease.")]
+Batch = Annotated[Count, Doc("How many batches this start has written before.")]
+Items = Annotated[str, Doc("A JSON array, in which strings are text.")]
+
+
+class OutputPosition(TypedDict):
+    """Where the events of a job begin."""
+
+    after: Annotated[int, Doc("Subscribe to the events after this revision.")]
+    number: Annotated[
+        int, Doc("That of the job's newest event. An end with a lower one is outdated.")
+    ]
