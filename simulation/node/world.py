@@ -66,6 +66,7 @@ from simulation.node.workloads.jobs.contended_jobs import ContendedJobs
 from simulation.node.workloads.jobs.event_jobs import EventJobs
 from simulation.node.workloads.jobs.job_handlers import JobHandlers
 from simulation.node.workloads.jobs.jobs import Jobs
+from simulation.node.workloads.jobs.live_output import LiveOutput
 from simulation.node.workloads.jobs.queues import Queues
 from simulation.node.workloads.jobs.schedule_files import ScheduleFiles
 from simulation.node.workloads.jobs.schedules import Schedules
@@ -149,6 +150,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
 """The workloads that a run may have in addition to the registers."""
 NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "contended_jobs": ContendedJobs,
+    "live_output": LiveOutput,
     "damage": damage.Damage,
     "liveness": Liveness,
 }

@@ -31,6 +31,7 @@ from tests.simulation.mutants.lease_mutants import LEASE_MUTANTS
 from tests.simulation.mutants.liveness_mutants import LIVENESS_MUTANTS
 from tests.simulation.mutants.mutant import Mutant
 from tests.simulation.mutants.node_mutants import MUTANTS
+from tests.simulation.mutants.output_mutants import OUTPUT_MUTANTS
 from tests.simulation.mutants.policy_mutants import POLICY_MUTANTS
 from tests.simulation.mutants.program_mutants import PROGRAM_MUTANTS
 from tests.simulation.mutants.request_mutants import REQUEST_MUTANTS
@@ -50,7 +51,7 @@ ALL = (
     *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS, *SPACE_MUTANTS,
     *REQUEST_MUTANTS, *POLICY_MUTANTS, *CONSUMER_MUTANTS, *LEASE_MUTANTS, *ERASURE_MUTANTS,
     *ETCD_MUTANTS, *WORKFLOW_MUTANTS, *VARIATION_MUTANTS, *PROGRAM_MUTANTS, *DAMAGE_MUTANTS,
-    *LIVENESS_MUTANTS,
+    *LIVENESS_MUTANTS, *OUTPUT_MUTANTS,
 )  # fmt: skip
 IN_CI = 2
 SINGLE_NODE_SEEDS = 6
