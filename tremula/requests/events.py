@@ -126,7 +126,11 @@ def message_forget(elapsed_ms: Count) -> int:
 
 
 @Request(
-    "subscribe", STREAM, "cluster.core.server.streams:subscribe", "subscribe()", by_ticket=True
+    "subscribe",
+    STREAM,
+    "cluster.core.server.subscribing:SubscriptionStarter.start",
+    "subscribe()",
+    by_ticket=True,
 )
 def subscribe(
     pattern: Pattern,

@@ -307,9 +307,9 @@ export interface Routes {
   "GET /erasures": { input: { query?: { limit?: Integer; level?: "linearizable" | "local" } }; output: Array<Erasure> };
   "GET /erasures/{id}": { input: { path: { id: Integer }; query?: { level?: "linearizable" | "local" } }; output: Erasure };
   "POST /events": { input: { body: { topic: string; key?: string | null; payload: unknown; payload_encoding?: "base64" | "utf-8" | null; content_type?: string | null; headers?: { [name: string]: string } | null; options?: PublishOptions | null } }; output: { revision: Integer } };
-  "GET /events": { input: { query?: { limit?: Integer; wait?: Integer; level?: "linearizable" | "local"; after?: Integer; pattern?: string } }; output: EventPage };
+  "GET /events": { input: { query?: { limit?: Integer; wait?: Integer; level?: "linearizable" | "local"; after?: Integer; pattern?: string; key?: string } }; output: EventPage };
   "GET /events/search": { input: { query?: { pattern?: string; key?: string; actor?: string; correlation_id?: string; causation_id?: string; from_revision?: Integer; to_revision?: Integer; from_ms?: Integer; to_ms?: Integer; limit?: Integer; level?: "linearizable" | "local"; cursor?: Integer; descending?: boolean } }; output: Found };
-  "GET /events/stream": { input: { query?: { pattern?: string; after?: Integer; prefix?: string; heartbeat?: Integer; requests?: boolean; ticket?: string } }; output: Uint8Array };
+  "GET /events/stream": { input: { query?: { pattern?: string; key?: string; after?: Integer; bookmarks?: boolean; prefix?: string; heartbeat?: Integer; requests?: boolean; ticket?: string } }; output: Uint8Array };
   "GET /events/{revision}": { input: { path: { revision: Integer }; query?: { level?: "linearizable" | "local" } }; output: Event };
   "GET /events/{revision}/handlers": { input: { path: { revision: Integer } }; output: EventStages };
   "GET /groups": { input: { query?: { after?: string; limit?: Integer; level?: "linearizable" | "local"; search?: string } }; output: Array<Group> };

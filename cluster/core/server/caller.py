@@ -245,10 +245,11 @@ class Caller:
         return scope
 
     def cancel_read(self, request_id: int) -> None:
-        """Let a read time out now. Any other request continues."""
+        """Let a read, or a stream that has not begun, time out now. Other requests continue."""
         if request_id in self._held and request_id in self.pending:
             name, _, _ = self._held[request_id]
-            if name in REQUESTS and REQUESTS[name].is_cancellable:
+            row = REQUESTS.get(name)
+            if row is not None and (row.is_cancellable or row.kind is Kind.STREAM):
                 _, timeout_ms = self.pending[request_id]
                 self.respond(request_id, Timeout(timeout_ms))
 

@@ -130,6 +130,7 @@ class Handshake:
             "watches_prefixes": True,
             "watches_queues": True,
             "selects_keys": True,
+            "checks_starts": True,
             "packs_events": True,
             "accepts_source": True,
             "accepts_runs_on": True,

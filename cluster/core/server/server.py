@@ -28,6 +28,7 @@ from cluster.core.server.reads import ReadScheduler
 from cluster.core.server.request_reply import ReplyWaiters
 from cluster.core.server.request_tasks import RequestTasks
 from cluster.core.server.streams import Streams
+from cluster.core.server.subscribing import SubscriptionStarter
 from cluster.core.server.write_delays import WriteDelays
 from tremula.errors import ActionFault, NodeFault, Overloaded, TremulaError, unwrap_single
 from tremula.net.dialer import Session
@@ -78,6 +79,8 @@ class Server:
             start_task=start_task,
         )
         self.dispatcher.waiters["reply.wait"] = self.replies
+        starter = SubscriptionStarter(self.streams, self.callers, start_task)
+        self.dispatcher.waiters["subscribe"] = starter
         # These run first, so that a revoked token gets no more events.
         self.on_metadata: list[Callable[[], None]] = [self._review_rights, self.delays.refresh]
         self.on_applied: list[Callable[[], None]] = [

@@ -30,7 +30,6 @@ from cluster.core.server.event_store import check_history
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.idle_groups import IdleGroups
 from cluster.core.server.node import ServedNode
-from pubsub import log, retention_rules
 from pubsub.consumer_groups.split_batches import SplitBatches
 from pubsub.read_pace import ReadPace
 from pubsub.reader_index import ReaderIndex
@@ -39,20 +38,12 @@ from tremula.errors import (
     Compacted,
     HistoryChanged,
     LimitExceeded,
-    Malformed,
     NoLeader,
     Stopping,
     TremulaError,
 )
-from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
-from tremula.events.topics import Pattern
-from tremula.limits.events import CREDITS_MAX, READ_BYTES_MAX, TAIL_BYTES_MAX
+from tremula.limits.events import READ_BYTES_MAX, TAIL_BYTES_MAX
 from tremula.protocol import BOOKMARK, ERROR, EVENTS, OK
-from tremula.values.arguments import is_count
-
-EARLIEST: Final = "earliest"
-LATEST: Final = "latest"
-TIME: Final = "time"
 
 INLINE_STREAMS_MAX = 4
 INLINE_EVENTS_MAX = 32
@@ -429,33 +420,6 @@ class Streams:
             self._flush()
 
 
-def subscribe(
-    streams: Streams,
-    caller: Caller,
-    request_id: int,
-    pattern: str,
-    start: Any,
-    credits: int,
-    watch: bool | str | None,
-    queue: str | None,
-    key: str | None,
-) -> None:
-    """`subscribe`: for a watch of keys, `watch` is true or the prefix of the keys."""
-    if key is not None and (isinstance(watch, str) or queue is not None):
-        raise Malformed("subscribe: key cannot be combined with a key prefix or a queue")
-    if queue is not None and pattern != SYSTEM_TOPICS[JOB_CANCELLING]:
-        raise Malformed(f"subscribe: queue requires the pattern {SYSTEM_TOPICS[JOB_CANCELLING]}")
-    streams.check_limit(caller)
-    first, intact_from = _start_of(streams.node, start)
-    key_prefix = watch if isinstance(watch, str) else ""
-    subscription = Subscription(
-        Pattern(pattern), first, min(credits, CREDITS_MAX), intact_from, key_prefix, queue, key
-    )
-    caller.detach(request_id)
-    is_watch = isinstance(watch, str) or bool(watch) or queue is not None
-    streams.add(SubscriptionStream(streams, caller, request_id, subscription, is_watch))
-
-
 def credit(caller: Caller, request_id: int, credits: int) -> None:
     """`credit`: allow more events. The stream may already have ended."""
     if (stream := caller.streams.get(request_id)) is not None:
@@ -468,28 +432,3 @@ def cancel(caller: Caller, request_id: int) -> None:
         stream.finish(None)
     else:
         caller.cancel_read(request_id)
-
-
-def _start_of(node: ServedNode, start: Any) -> tuple[int, int]:
-    """Return the first revision of a subscription, and the revision from which no event may be
-    missing.
-
-    `start` is a revision, "latest", "earliest", ["time", wall_ms] or ["earliest", revision]. A
-    subscription that starts at the earliest event or at a time accepts what retention has already
-    removed.
-    """
-    if start == LATEST:
-        first = node.machine.revision + 1
-        return first, first
-    if type(start) is int and 1 <= start < 2**63:
-        return start, start
-    connection = node.machine.connection
-    intact_from = retention_rules.trimmed_to(connection) + 1
-    if start == EARLIEST:
-        return log.first_revision(connection), intact_from
-    match start:
-        case [kind, wall_ms] if kind == TIME and is_count(wall_ms):
-            return log.revision_at_or_after(connection, wall_ms), intact_from
-        case [kind, revision] if kind == EARLIEST and is_count(revision):
-            return max(revision, log.first_revision(connection)), intact_from
-    raise Malformed('start must be a revision >= 1, "latest", "earliest" or ["time", wall_ms]')

@@ -22,8 +22,10 @@ from starlette.requests import HTTPConnection
 
 from cluster.core.machine.access.secrets import PREFIXES, TICKET_PREFIX
 from cluster.gateway.backend.fetching import FetchSessions
+from cluster.gateway.backend.trio_guest import SameThreadClient
 from cluster.gateway.protocol.headers import header, parse_query
 from tremula.client.asyncio import AsyncioClient
+from tremula.client.connection.dispatcher import Dispatcher
 from tremula.errors import (
     Forbidden,
     HistoryChanged,
@@ -74,6 +76,12 @@ class GatewayCaller:
         self.is_evicted = False  # evicted: it is closed when its last user is done
         self.is_new = True  # the request that it was opened for has not started yet
         self.was_used = True  # since the last `close_unused`
+
+    @property
+    def dispatcher(self) -> Dispatcher:
+        """The core of its client, on which subscriptions run."""
+        assert isinstance(self.client, SameThreadClient), "only the simulator has other clients"
+        return self.client.dispatcher
 
     async def check(self, name: str, *arguments: Any) -> Any:
         """Make a request before a stream starts, and raise a refusal of the caller or the request.

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from time import monotonic
 from typing import Final
 
@@ -30,6 +31,7 @@ from cluster.gateway.backend.callers import (
 from cluster.gateway.backend.nodes import Nodes
 from cluster.gateway.backend.rate_limiter import RateLimiter
 from tremula.errors import Overloaded, Unauthorized
+from tremula.events.event import Event
 
 log: Final = logging.getLogger("tremula.http")
 
@@ -48,6 +50,8 @@ class Service:
         self.send_heartbeat: Callable[[], None] = lambda: None
         callers.on_full = self.rate_limiter.on_full = self.report_full
         self.closing = asyncio.Event()  # set at shutdown, so that streams end first
+        self._streams: set[asyncio.Event] = set()  # what the task of each one waits for
+        self.encoded_events: dict[int, tuple[Event, bytes]] = {}  # recently streamed, by revision
         self.faults = 0  # requests and streams that failed because of a bug in the gateway
         # Decodes large bodies. One thread, because each takes the GIL away from the event loop.
         # The simulator has no threads, and sets None.
@@ -65,7 +69,26 @@ class Service:
     def close(self) -> None:
         """End all streams; may be called in any thread."""
         if self._loop is not None:
-            self._loop.call_soon_threadsafe(self.closing.set)
+            self._loop.call_soon_threadsafe(self._end_streams)
+
+    def _end_streams(self) -> None:
+        self.closing.set()
+        for changed in self._streams:
+            changed.set()
+
+    @contextmanager
+    def waking_at_shutdown(self, changed: asyncio.Event) -> Iterator[None]:
+        """Set `changed` together with `closing`. Waiting for both would need a task each."""
+        self._streams.add(changed)
+        try:
+            yield
+        finally:
+            self._streams.discard(changed)
+
+    @property
+    def node_names(self) -> list[str]:
+        """The addresses of the nodes, for an error message."""
+        return [f"{host}:{port}" for host, port in self._nodes.names]
 
     def caller(self, request: HTTPConnection) -> CallerLease:
         """Lease the caller's client for one request. Raises Unauthorized or Overloaded."""

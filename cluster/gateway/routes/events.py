@@ -11,8 +11,10 @@ from cluster.gateway.protocol.problems import problem
 from cluster.gateway.requests.arguments import number
 from cluster.gateway.requests.route_call import RouteCall, json_response
 from cluster.gateway.schemas import SearchFilter
-from tremula.client.api.results import event_from_wire
+from tremula.client.api.results import LogPage, event_from_wire
 from tremula.client.asyncio import AsyncioSubscription
+from tremula.errors import Compacted
+from tremula.protocol import LINEARIZABLE
 
 
 async def publish(call: RouteCall) -> Response:
@@ -38,24 +40,36 @@ async def publish(call: RouteCall) -> Response:
 
 async def page(call: RouteCall) -> Response:
     """`GET /events?after=R&pattern=P&wait=30`: return the next events and the next position."""
-    after, pattern, limit = (
-        call.count("after", 0) or 0,
-        call.query.get("pattern"),
-        call.count("limit"),
-    )
+    pattern, key = call.query.get("pattern"), call.query.get("key")
     wait_s = call.count("wait", 0) or 0
-    found = await call.client.read_events(after + 1, pattern=pattern, limit=limit, level=call.level)
+    found = await _read_page(call, (call.count("after") or 0) + 1, call.level)
     is_end = found.next_revision > found.newest_revision
     if not found.events and is_end and wait_s:
-        async with call.client.subscribe(pattern or ">", found.next_revision) as events:
+        async with call.client.subscribe(pattern or ">", found.next_revision, key=key) as events:
             if not await _wait_for_event(events, call.service.closing, wait_s):
                 position = await events.position() or found.next_revision - 1
                 return json_response({"events": [], "next": position, "newest": position})
-        found = await call.client.read_events(found.next_revision, pattern=pattern, limit=limit)
+        found = await _read_page(call, found.next_revision, LINEARIZABLE)
     following = found.next_revision - 1
     return await call.respond_with_events(
         {"events": found.events, "next": following, "newest": found.newest_revision}, found.events
     )
+
+
+async def _read_page(call: RouteCall, first: int, level: str) -> LogPage:
+    """Read the events from a revision on. Those of one key are found in the index."""
+    pattern, key, limit = call.query.get("pattern"), call.query.get("key"), call.count("limit")
+    if key is None:
+        return await call.client.read_events(first, pattern=pattern, limit=limit, level=level)
+    found = await call.client.query_events(
+        pattern=pattern, key=key, from_revision=first, limit=limit, level=level
+    )
+    # A search omits removed events without notice. This also finds those removed meanwhile.
+    kept_from = await call.send_request("events.kept", first, pattern, level)
+    if kept_from != first:
+        raise Compacted(kept_from)
+    following = found.cursor or max(first, found.newest_revision + 1)
+    return LogPage(found.events, following, found.newest_revision)
 
 
 async def _wait_for_event(

@@ -3,13 +3,14 @@
     {"subscribe": {"id": 1, "pattern": "orders.>", "after": 7}}      {"unsubscribe": 1}
     {"id": 1, "event": {...}}   {"id": 1, "bookmark": 9}   {"id": 1, "error": {...}}
 
-The client chooses `id`. A subscription gets the same messages as a stream.
+The client chooses `id`. A subscription gets the same messages as a stream. Its first one is a
+bookmark once a node has confirmed it, or else an error.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import aclosing, closing, suppress
 from typing import Any, Final
 
 from starlette.status import WS_1011_INTERNAL_ERROR
@@ -17,12 +18,13 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from cluster.gateway.backend.callers import SUBPROTOCOL, GatewayCaller
 from cluster.gateway.backend.service import Service
+from cluster.gateway.backend.subscriptions import GatewaySubscription, Selection
 from cluster.gateway.protocol.bodies import dumps, loads
-from cluster.gateway.routes.streams import error_fields, messages, subscribe
+from cluster.gateway.routes.streams import error_fields, messages, wait_confirmed
 from tremula.errors import Malformed, TremulaError
 
 SUBSCRIPTIONS_MAX: Final = 32
-_FIELDS: Final = ("id", "pattern", "after")
+_FIELDS: Final = ("id", "pattern", "key", "after")
 
 
 class Socket:
@@ -31,7 +33,7 @@ class Socket:
     def __init__(self, websocket: WebSocket, service: Service, caller: GatewayCaller) -> None:
         self._websocket = websocket
         self._service = service
-        self._client = caller.client
+        self._caller = caller
         self._subscriptions: dict[int, asyncio.Task[None]] = {}
 
     async def serve(self) -> None:
@@ -64,7 +66,7 @@ class Socket:
             else:
                 raise Malformed(f'expected "subscribe" or "unsubscribe", got "{verb}"')
         except TremulaError as error:
-            await self._send(subscription_id, "error", error_fields(error))
+            await self._send(subscription_id, "error", dumps(error_fields(error)))
 
     def _subscribe(self, given: dict[str, Any]) -> None:
         subscription_id, after = given.get("id"), given.get("after")
@@ -74,24 +76,25 @@ class Socket:
             raise Malformed(f"at most {SUBSCRIPTIONS_MAX} subscriptions, with {', '.join(_FIELDS)}")
         if after is not None and type(after) is not int:
             raise Malformed("after must be an integer")
-        pattern = given.get("pattern", ">")
-        if not isinstance(pattern, str):
-            raise Malformed("pattern must be a string")
-
-        async def follow() -> None:
-            events = subscribe(self._client, pattern, after)
-            try:
-                async for kind, revision, content in messages(events, self._service):
-                    if kind in ("event", "error") or revision is not None:
-                        await self._send(
-                            subscription_id, kind, revision if content is None else content
-                        )
-            except Exception as error:
-                self._service.report_fault(self._websocket.scope, error)
-                await self._websocket.close(WS_1011_INTERNAL_ERROR)
-
-        task = self._subscriptions[subscription_id] = asyncio.create_task(follow())
+        pattern, key = given.get("pattern", ">"), given.get("key")
+        if not isinstance(pattern, str) or not isinstance(key, str | None):
+            raise Malformed("pattern and key must be strings")
+        following = self._follow(subscription_id, Selection(pattern, key), after)
+        task = self._subscriptions[subscription_id] = asyncio.create_task(following)
         task.add_done_callback(lambda task: self._forget(subscription_id, task))
+
+    async def _follow(self, subscription_id: int, selection: Selection, after: int | None) -> None:
+        try:
+            with closing(GatewaySubscription(self._caller, selection, after)) as events:
+                await wait_confirmed(events, self._service)
+                async with aclosing(messages(events, self._service)) as batches:
+                    async for batch in batches:
+                        for kind, _, content in batch:
+                            if kind != "closing":
+                                await self._send(subscription_id, kind, content)
+        except Exception as error:
+            self._service.report_fault(self._websocket.scope, error)
+            await self._websocket.close(WS_1011_INTERNAL_ERROR)
 
     def _forget(self, subscription_id: int, task: asyncio.Task[None]) -> None:
         """Free the id of a finished subscription, so that the client can reuse it after
@@ -99,7 +102,10 @@ class Socket:
         if self._subscriptions.get(subscription_id) is task:
             del self._subscriptions[subscription_id]
 
-    async def _send(self, subscription_id: Any, kind: str, content: object) -> None:
-        text = dumps({"id": subscription_id, kind: content}).decode()
+    async def _send(self, subscription_id: Any, kind: str, content: bytes) -> None:
+        """Send a message whose content is JSON already."""
+        is_valid = type(subscription_id) is int  # an error repeats whatever the client has sent
+        encoded_id = subscription_id if is_valid else dumps(subscription_id).decode()
+        text = f'{{"id":{encoded_id},"{kind}":{content.decode()}}}'
         with suppress(WebSocketDisconnect, RuntimeError):  # closed meanwhile: `serve` ends too
             await self._websocket.send_text(text)

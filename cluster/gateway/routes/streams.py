@@ -1,51 +1,57 @@
 """Stream events as server-sent events or as JSON lines.
 
-A reader resumes with `Last-Event-ID` or `?after=` and misses nothing. A quiet stream sends a
-bookmark every 15 s, so that a reader of rare events stays ahead of retention. A slow reader lags:
-events are read only as fast as its socket accepts them.
+The status is sent once a node has confirmed the subscription, and the first message is a position.
+A reader resumes from any position with `Last-Event-ID` or `?after=`, and misses nothing. A stream
+sends a bookmark every 15 s, so that a reader of rare events stays ahead of retention. A slow reader
+lags: events are read only as fast as its socket accepts them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, closing
 from random import randrange
 from typing import Any, Final
 
-from starlette.responses import Response, StreamingResponse
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
+from cluster.gateway.backend.callers import VERIFY_TIMEOUT_MS
 from cluster.gateway.backend.service import Service
+from cluster.gateway.backend.subscriptions import CREDITS, BeyondLog, GatewaySubscription, Selection
 from cluster.gateway.protocol.bodies import dumps, event_of, parsed_bytes, plain
 from cluster.gateway.requests.arguments import number
 from cluster.gateway.requests.route_call import RouteCall, decode_body
 from tremula.client.api.results import Event
-from tremula.client.asyncio import AsyncioClient, AsyncioSubscription
 from tremula.errors import (
     Compacted,
     Forbidden,
-    HistoryChanged,
     Malformed,
+    Stopping,
     TremulaError,
+    Unreachable,
     field_names,
 )
-from tremula.protocol import INTEGER_MAX, LOCAL, prefix_range
+from tremula.protocol import LOCAL
 
-# (kind, revision, content). The kind is "event", "bookmark", "error" or "closing". A *bookmark* has
-# only a revision, up to which all matching events were sent.
-Messages = AsyncIterator[tuple[str, int | None, object]]
+Message = tuple[str, int | None, bytes]
+"""The kind, the reader's position after it, and the content as JSON.
+
+The kind is "event", "bookmark", "error" or "closing". The content of a *bookmark* is a revision, up
+to which all matching events were sent."""
 
 HEARTBEAT_S: Final = 15.0
 SSE: Final = "text/event-stream"
 NDJSON: Final = "application/x-ndjson"
 KEY_EVENTS: Final = "hooks.kv.*"
-CREDITS: Final = 64
-"""Events that are buffered for one reader. Each may have a megabyte."""
+WRITE_BYTES: Final = 64 * 1024  # events are joined into one write until it has this size
+ENCODED_EVENTS_MAX: Final = 256  # that are cached for other streams, if smaller than one write
 RETRY_MS: Final = (500, 3_000)
 """The range of the reconnect delay after a shutdown, which is usually a restart."""
 # Proxies hold streams back otherwise.
 HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-_GONE: Final = (Compacted.kind, HistoryChanged.kind)
 _MARKED_ID: Final = re.compile(r"0[0-9]")
 """Matches the id of an error event for history that is gone. A leading zero marks that id, and
 leaves it the same number for any client."""
@@ -59,54 +65,113 @@ async def stream(call: RouteCall) -> Response:
         revision = number(after) if after else None
     except ValueError:
         raise Malformed(f'after must be a revision, got "{after}"') from None
-    is_sse = NDJSON not in call.request.headers.get("accept", SSE)
-    kind = SSE if is_sse else NDJSON
-    pattern, only_requests = call.query.get("pattern", ">"), call.flag("requests")
-    prefix = call.query.get("prefix")
-    if prefix is not None and ("pattern" in call.query or only_requests):
-        raise Malformed("prefix watches keys, and cannot be combined with pattern or requests")
-    try:
-        await _check_start(call, pattern if prefix is None else KEY_EVENTS, revision)
-    except Forbidden:
-        if prefix is None:
-            raise
-        # A grant for the prefix is enough. The stream itself then reports a compaction.
-        await call.caller.check("range", *prefix_range(prefix), 1, None, True, LOCAL)
-    except Compacted:
-        # An EventSource that resumes cannot read the body of an error, so it gets an error event.
-        # That event's id has a leading zero, so the next reconnect gets 410, which closes it.
-        if not last_id or _MARKED_ID.match(last_id):
-            raise
-    if call.request.method == "HEAD":
-        return Response(None, 200, HEADERS, kind)
-    events = subscribe(call.client, pattern, revision, only_requests=only_requests, prefix=prefix)
-    items = messages(events, call.service, call.count("heartbeat") or HEARTBEAT_S)
-    lines = _sse(items, revision) if is_sse else _ndjson(items)
-    return StreamingResponse(lines, 200, HEADERS, kind)
+    query, only_requests = call.query, call.flag("requests")
+    if "prefix" not in query:
+        selection = Selection(query.get("pattern", ">"), query.get("key"), None, only_requests)
+    elif "pattern" in query or "key" in query or only_requests:
+        raise Malformed("prefix watches keys, and cannot be combined with pattern, key or requests")
+    else:
+        selection = Selection(KEY_EVENTS, watched_prefix=query["prefix"])
+    is_resumed = bool(last_id) and not _MARKED_ID.match(last_id)
+    return _EventStream(call, selection, revision, is_resumed=is_resumed)
 
 
-async def _check_start(call: RouteCall, pattern: str, after: int | None) -> None:
-    """Raise the error that the stream would end with at once, while it can set the status."""
-    first = INTEGER_MAX if after is None else after + 1
-    kept_from: int | None = await call.caller.check("events.kept", first, pattern, LOCAL)
-    if kept_from is not None and kept_from != first:
-        raise Compacted(kept_from)
+class _EventStream(Response):
+    """The response. Until it has sent its status, it raises the error that should be sent."""
+
+    def __init__(
+        self, call: RouteCall, selection: Selection, after: int | None, *, is_resumed: bool
+    ) -> None:
+        """`is_resumed` is for an EventSource that reconnects. Any error status closes it for good,
+        and its page cannot read the reason."""
+        self._is_sse = NDJSON not in call.request.headers.get("accept", SSE)
+        self.media_type = SSE if self._is_sse else NDJSON
+        self.init_headers(HEADERS)
+        self._call = call
+        self._selection = selection
+        self._after = after
+        self._is_resumed = is_resumed
+        self._is_head = call.request.method == "HEAD"
+        self._names_bookmarks = call.flag("bookmarks")
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        credits = 0 if self._is_head else CREDITS
+        events = GatewaySubscription(self._call.caller, self._selection, self._after, credits)
+        watcher = asyncio.create_task(_close_on_disconnect(receive, events))
+        try:
+            with closing(events):
+                await self._wait_started(events)
+                headers = self.raw_headers
+                await send({"type": "http.response.start", "status": 200, "headers": headers})
+                if not self._is_head:
+                    await self._send_messages(events, send)
+                await send({"type": "http.response.body", "body": b""})
+        finally:
+            watcher.cancel()
+
+    async def _wait_started(self, events: GatewaySubscription) -> None:
+        """Wait for the node's confirmation, or raise the error that refuses the stream."""
+        service, is_patient = self._call.service, self._is_resumed and not self._is_head
+        try:
+            async with asyncio.timeout(None if is_patient else VERIFY_TIMEOUT_MS / 1000):
+                await wait_confirmed(events, service)
+        except TimeoutError:
+            raise Unreachable(service.node_names, "no node has confirmed the stream") from None
+        try:
+            if not events.is_confirmed and events.error is not None:
+                raise events.error
+            if not (events.is_confirmed or is_patient):
+                raise Stopping
+            if events.is_confirmed and not events.is_start_checked:
+                await self._released_check()
+        except Compacted as error:
+            # The EventSource gets an error event instead. That event's id has a leading zero, so
+            # the next reconnect gets 410, which closes it.
+            if not self._is_resumed or isinstance(error, BeyondLog):
+                raise
+
+    async def _released_check(self) -> None:
+        """Raise Compacted, which a node before release 0.9 reports only after its confirmation."""
+        first, check = (self._after or 0) + 1, self._call.caller.check
+        try:
+            kept_from = await check("events.kept", first, self._selection.pattern, LOCAL)
+        except Forbidden:  # it may read only some keys; the stream itself reports a compaction
+            return
+        if kept_from is not None and kept_from != first:
+            raise Compacted(kept_from)
+
+    async def _send_messages(self, events: GatewaySubscription, send: Send) -> None:
+        encode = self._sse if self._is_sse else _ndjson
+        heartbeat_s = self._call.count("heartbeat") or HEARTBEAT_S
+        async with aclosing(messages(events, self._call.service, heartbeat_s)) as batches:
+            async for batch in batches:
+                body = b"".join(map(encode, batch))
+                await send({"type": "http.response.body", "body": body, "more_body": True})
+                del batch, body  # an idle stream would keep them
+
+    def _sse(self, message: Message) -> bytes:
+        kind, position, content = message
+        if kind == "event":
+            return b"id: %d\ndata: %b\n\n" % (position or 0, content)
+        if kind == "error":
+            mark = b"" if position is None else b"id: 0%d\n" % position
+            return b"%bevent: error\ndata: %b\n\n" % (mark, content)
+        if kind == "closing":  # spread the reconnects
+            return b"retry: %d\n\n" % randrange(*RETRY_MS)
+        if self._names_bookmarks:
+            return b"id: %b\nevent: bookmark\ndata: %b\n\n" % (content, content)
+        return b"id: %b\n\n" % content  # this moves the reader's position and fires no event
 
 
-def subscribe(
-    client: AsyncioClient,
-    pattern: str,
-    after: int | None,
-    *,
-    only_requests: bool = False,
-    prefix: str | None = None,
-) -> AsyncioSubscription:
-    """Subscribe to new events, or to those after a revision."""
-    start = "latest" if after is None else after + 1
-    if prefix is not None:
-        return client.watch(prefix, start, credits=CREDITS)
-    follow = client.requests if only_requests else client.subscribe
-    return follow(pattern, start, credits=CREDITS)
+def _ndjson(message: Message) -> bytes:
+    kind, _, content = message
+    return b"" if kind == "closing" else b'{"%b":%b}\n' % (kind.encode(), content)
+
+
+async def _close_on_disconnect(receive: Receive, events: GatewaySubscription) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        pass
+    events.close()
 
 
 def error_fields(error: TremulaError) -> dict[str, Any]:
@@ -115,46 +180,79 @@ def error_fields(error: TremulaError) -> dict[str, Any]:
     return {**plain(fields), "kind": error.kind, "detail": error.message()}
 
 
+async def wait_confirmed(events: GatewaySubscription, service: Service) -> None:
+    """Wait until a node has confirmed a subscription, it has ended, or the gateway stops."""
+    with service.waking_at_shutdown(events.changed):
+        while not (events.is_confirmed or events.error or service.closing.is_set()):
+            events.changed.clear()
+            await events.changed.wait()
+
+
 async def messages(
-    events: AsyncioSubscription, service: Service, heartbeat_s: float = HEARTBEAT_S
-) -> Messages:
-    """Yield the kind, revision and content of each message, until the gateway stops."""
-    closed = asyncio.ensure_future(service.closing.wait())
-    following = asyncio.ensure_future(anext(events))
+    events: GatewaySubscription, service: Service, heartbeat_s: float = HEARTBEAT_S
+) -> AsyncGenerator[list[Message], None]:
+    """Yield the messages for each write, after `wait_confirmed` and until the end. Hot path."""
+    loop, changed, is_bookmark_due = asyncio.get_running_loop(), events.changed, False
+    timer: asyncio.TimerHandle
+
+    def on_heartbeat() -> None:
+        nonlocal timer, is_bookmark_due
+        timer, is_bookmark_due = loop.call_later(heartbeat_s, on_heartbeat), True
+        changed.set()
+
+    timer = loop.call_later(heartbeat_s, on_heartbeat)
     try:
-        yield "bookmark", await _bookmark(events, following), None
-        while True:
-            done, _ = await asyncio.wait(
-                (following, closed), timeout=heartbeat_s, return_when=asyncio.FIRST_COMPLETED
-            )
-            if closed in done:
-                yield "closing", None, None
-                return
-            if not done:
-                yield "bookmark", await _bookmark(events, following), None
-                continue
-            try:
-                event = following.result()
-            except TremulaError as error:
-                yield "error", None, error_fields(error)
-                return
-            following = asyncio.ensure_future(anext(events))
-            content = await decode_body(service, parsed_bytes([event]), event_of, event)
-            yield "event", event.revision, content
+        with service.waking_at_shutdown(changed):
+            if events.is_confirmed:
+                yield [_bookmark(events)]
+            while not service.closing.is_set():
+                changed.clear()
+                if events.has_buffered:
+                    yield await _take_events(events, service)
+                elif (error := events.error) is not None:
+                    yield [_error(events, error)]
+                    return
+                elif is_bookmark_due:
+                    is_bookmark_due = False
+                    yield [_bookmark(events)]
+                else:
+                    await changed.wait()
+            yield [("closing", None, b"")]
     finally:
-        closed.cancel()
-        following.cancel()
-        events.close()
+        timer.cancel()
 
 
-async def _bookmark(events: AsyncioSubscription, following: asyncio.Future[Event]) -> int | None:
-    """Return the revision up to which all events were sent.
+def _bookmark(events: GatewaySubscription) -> Message:
+    """The position covers only the events that were taken, so it never precedes one of them."""
+    return "bookmark", events.position, b"%d" % (events.position or 0)
 
-    Return None if an event arrived meanwhile: the position covers it although it is not sent yet,
-    so a reader that resumed there would miss it.
-    """
-    position = await events.position()
-    return None if following.done() else position
+
+def _error(events: GatewaySubscription, error: TremulaError) -> Message:
+    """Return the last message. It has a position only if the reader cannot resume from there."""
+    position = events.position if events.is_confirmed else events.after
+    content = _line(error_fields(error))
+    return "error", position if isinstance(error, Compacted) else None, content
+
+
+async def _take_events(events: GatewaySubscription, service: Service) -> list[Message]:
+    """Encode buffered events. The streams that get the same event share that work. Hot path."""
+    batch: list[Message] = []
+    size, cache = 0, service.encoded_events
+    while size < WRITE_BYTES and (event := events.next_nowait()) is not None:
+        known, line = cache.get(event.revision, (None, b""))
+        if known != event:  # redaction and erasure change an event, but not its revision
+            line = await decode_body(service, parsed_bytes([event]), _event_line, event)
+            if len(cache) >= ENCODED_EVENTS_MAX:
+                cache.clear()
+            if len(line) < WRITE_BYTES:
+                cache[event.revision] = event, line
+        batch.append(("event", event.revision, line))
+        size += len(line)
+    return batch
+
+
+def _event_line(event: Event) -> bytes:
+    return _line(event_of(event))
 
 
 def _line(content: object) -> bytes:
@@ -164,26 +262,3 @@ def _line(content: object) -> bytes:
         for character in "\x85\u2028\u2029":
             line = line.replace(character.encode(), b"\\u%04x" % ord(character))
     return line
-
-
-async def _sse(items: Messages, position: int | None) -> AsyncIterator[bytes]:
-    async for kind, revision, content in items:
-        position = position if revision is None else revision
-        if kind == "event":
-            yield b"id: %d\ndata: %b\n\n" % (revision or 0, _line(content))
-        elif kind == "error":
-            is_gone = isinstance(content, dict) and content["kind"] in _GONE
-            mark = b"id: 0%d\n" % position if is_gone and position is not None else b""
-            yield b"%bevent: error\ndata: %b\n\n" % (mark, _line(content))
-        elif kind == "closing":  # spread the reconnects
-            yield b"retry: %d\n\n" % randrange(*RETRY_MS)
-        else:  # an id without data moves the reader's position and fires no event
-            yield b": \n\n" if revision is None else b"id: %d\n\n" % revision
-
-
-async def _ndjson(items: Messages) -> AsyncIterator[bytes]:
-    async for kind, revision, content in items:
-        if kind in ("event", "error"):
-            yield _line({kind: content}) + b"\n"
-        elif revision is not None:
-            yield dumps({"bookmark": revision}) + b"\n"

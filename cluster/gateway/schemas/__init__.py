@@ -32,6 +32,7 @@ Payload = Annotated[Any, Doc("A string is stored as it is, and any other value a
 Wait = Annotated[int, Field(ge=0, le=60), Doc("Seconds to wait if there is no result yet.")]
 Pattern = Annotated[str, Doc("A topic pattern such as `orders.*`.")]
 After = Annotated[Count, Doc("Return events after this revision.")]
+EventKey = Annotated[str, Doc("Only the events with this key.")]
 
 
 def _check_lease_id(given: object) -> object:
@@ -148,11 +149,14 @@ class PublishQuery(TypedDict, total=False):
 class EventsQuery(LimitQuery, WaitQuery, ReadQuery, total=False):
     after: After
     pattern: Pattern
+    key: EventKey
 
 
 class StreamQuery(TypedDict, total=False):
     pattern: Pattern
+    key: EventKey
     after: After
+    bookmarks: Annotated[bool, Doc("Send bookmarks as server-sent events named `bookmark`.")]
     prefix: Annotated[str, Doc("Watch the keys with this prefix, instead of a pattern.")]
     heartbeat: Annotated[int, Field(ge=1, le=60), Doc("Seconds between bookmarks. Default: 15.")]
     requests: Annotated[bool, Doc("Stream the requests that are waiting for a reply.")]

@@ -94,6 +94,21 @@ def test_a_ticket_allows_only_its_stream(site: Site) -> None:
         assert site.status(wrong, "shop.a") == 401
 
 
+def test_a_ticket_allows_only_its_keys(site: Site) -> None:
+    """A stream has to select an allowed key. A token for some keys can share just those."""
+    token = site.token("rooms", "topics.read:room", "keys.read:a/")
+    one = site.ticket(token, "room", key="42")["ticket"]
+    some = site.admin.tokens.create_ticket("room", key_prefix="42")["ticket"]
+    selections = ("room&key=42", "room&key=421", "room&key=4", "room")
+    assert [site.status(one, each) for each in selections] == [200, 403, 403, 403]
+    assert [site.status(some, each) for each in selections] == [200, 200, 403, 403]
+    assert site.ticket(token, "room", key="a", key_prefix="a")["status"] == 400
+    assert site.ticket(token, "hooks.kv.*", key="b/1")["status"] == 403
+    watch = site.ticket(token, "hooks.kv.*", key_prefix="a/1")["ticket"]
+    for prefix, status in (("a/12", 200), ("a/", 403)):
+        assert site.api("HEAD", f"/events/stream?prefix={prefix}&ticket={watch}").status == status
+
+
 @pytest.mark.slow
 def test_a_ticket_ends_with_its_token(site: Site) -> None:
     """Expiry, fewer grants, rotation and revocation all apply to it."""

@@ -32,7 +32,7 @@ from tremula.client.api.admin.webhooks import Webhooks
 from tremula.client.api.events.event_store import EventStore
 from tremula.client.api.events.publishing import Meta, Publishing, trace_of, with_defaults
 from tremula.client.api.events.request_reply import AsyncCallTypes, Calling, RequestReply
-from tremula.client.api.events.subscription import Start, Subscription
+from tremula.client.api.events.subscription import Start, Subscription, is_request
 from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.groups.group import Group
 from tremula.client.api.jobs import Queueing
@@ -43,7 +43,6 @@ from tremula.client.api.requesting import TimeoutOptions, in_ms, join_pages, wit
 from tremula.client.api.results import (
     Decided,
     Entry,
-    Event,
     LogPage,
     Member,
     Page,
@@ -64,7 +63,7 @@ from tremula.client.connection.renewer import Renewer
 from tremula.effects import Effect
 from tremula.errors import Malformed, TremulaError, unwrap_single
 from tremula.lazy_imports import trio
-from tremula.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range, range_within
+from tremula.protocol import IDEMPOTENT, LINEARIZABLE, prefix_range, range_within
 from tremula.requests import PROPOSED, TRACED
 from tremula.runtime.tasks import causes, tracing
 from tremula.values.units import Duration
@@ -396,9 +395,13 @@ class Client(
         return [Member(*row[:4]) for row in await self.request("members", [level], **wait)]
 
     def subscribe(
-        self, pattern: str, start: Start = "latest", *, key: str | None = None,
+        self,
+        pattern: str,
+        start: Start = "latest",
+        *,
+        key: str | None = None,
         credits: int | None = None,
-    ) -> Subscription:  # fmt: skip
+    ) -> Subscription:
         """Subscribe to events that match a pattern, and with `key` only to those of that key.
 
         `start` is a revision, "latest", "earliest" or ["time", wall_ms]. System events are limited
@@ -416,7 +419,7 @@ class Client(
         A reader that lags still gets every request, even one that has expired.
         """
         granted = self.dispatcher.options.credits if credits is None else credits
-        return Subscription(self.dispatcher, pattern, start, granted, wanted=_is_request)
+        return Subscription(self.dispatcher, pattern, start, granted, wanted=is_request)
 
     def collection(
         self, space: Subspace | Key, indexes: Iterable[Index] = (), *, codec: Codec = json
@@ -587,10 +590,6 @@ def _result(item: list[Any], result: Any) -> Any:
     if item[0] == "increment":
         return int(result[1])
     return entry_from_wire(result) if item[0] == "get" and result is not None else result
-
-
-def _is_request(event: Event) -> bool:
-    return not event.is_system and REPLY_UNTIL in event.headers
 
 
 def record_exit_error(client: Client, error: BaseException) -> None:

@@ -6,32 +6,27 @@ import sys
 from typing import Any
 
 from cluster.cli import main
-from cluster.gateway.routes import sockets, streams
-from tremula.client.asyncio import AsyncioClient, AsyncioSubscription
+from cluster.gateway.backend.subscriptions import GatewaySubscription
+from cluster.gateway.routes import streams
 
 PLANTED_BUGS = ("skips one on resume", "tells the place before the event")
-subscribe, messages = streams.subscribe, streams.messages
+subscribe, take_events = GatewaySubscription.__init__, streams._take_events
 
 
-def skip_on_resume(
-    client: AsyncioClient, pattern: str, after: int | None, **options: Any
-) -> AsyncioSubscription:
+def skip_on_resume(self: Any, caller: Any, selection: Any, after: int | None, *more: Any) -> None:
     """Skip one event when a reader resumes."""
-    return subscribe(client, pattern, None if after is None else after + 1, **options)
+    subscribe(self, caller, selection, None if after is None else after + 1, *more)
 
 
-async def send_bookmark_early(events: AsyncioSubscription, *arguments: Any) -> streams.Messages:
-    """Send the bookmark before its event, so a reader that disconnects in between misses the
-    event."""
-    async for kind, revision, content in messages(events, *arguments):
-        if kind == "event":
-            yield "bookmark", revision, None
-        yield kind, revision, content
+async def send_bookmark_early(events: GatewaySubscription, *more: Any) -> list[streams.Message]:
+    """Send the bookmark before its events, so a reader that disconnects in between misses them."""
+    batch = await take_events(events, *more)
+    return [streams._bookmark(events), *batch]
 
 
 if __name__ == "__main__":
     if sys.argv.pop(1) == PLANTED_BUGS[0]:
-        streams.subscribe = sockets.subscribe = skip_on_resume
+        GatewaySubscription.__init__ = skip_on_resume
     else:
-        streams.messages = sockets.messages = send_bookmark_early
+        streams._take_events = send_bookmark_early
     main()

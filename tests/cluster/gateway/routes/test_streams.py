@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
-from typing import cast
 
 import pytest
 
-from cluster.gateway.backend.service import Service
-from cluster.gateway.routes.streams import CREDITS, messages
+from cluster.gateway.backend.subscriptions import CREDITS
 from tests.cluster.gateway.http_client import Api
 from tests.cluster.gateway.routes.planted import PLANTED_BUGS
 from tests.cluster.gateway.routes.readers import KINDS, Reader
@@ -22,8 +18,6 @@ from tests.harness.cli_node import running_node
 from tests.harness.gateways import gateway_process
 from tests.harness.ports import free_port_numbers
 from tests.harness.waiting import until_sync
-from tremula.client.api.results import Event
-from tremula.client.asyncio import AsyncioSubscription
 from tremula.client.blocking import Client, open_client
 from tremula.effects import publish
 
@@ -32,7 +26,6 @@ BATCH = 25
 LARGE = b"x" * 64 * 1024
 LARGE_EVENTS = 1_000
 MIB = 1024 * 1024
-EVENT = Event(7, "live", None, (b"x", None, None), None, None, None, 0, None, 0, 7, 0, 1)
 
 
 @pytest.fixture
@@ -155,36 +148,3 @@ def test_a_reader_behind_retention_gets_compacted(tmp_path: Path) -> None:
                 reader.position = error["first_revision"] - 1
                 reader.read(1_000, written[-1])
                 assert reader.seen == [*range(error["first_revision"], written[-1] + 1)]
-
-
-class RacingSubscription:
-    """A subscription whose next event arrives while its position is being queried."""
-
-    def __init__(self) -> None:
-        self._arrived = asyncio.Event()
-
-    async def __anext__(self) -> Event:
-        await self._arrived.wait()
-        self._arrived.clear()
-        return EVENT
-
-    async def position(self) -> int:
-        self._arrived.set()
-        await asyncio.sleep(0.01)  # sleep: a slow response, which the event overtakes
-        return EVENT.revision
-
-    def close(self) -> None:
-        pass
-
-
-def test_a_bookmark_never_precedes_its_event() -> None:
-    """A reader that disconnects between the two would miss the event."""
-
-    async def first_two() -> list[tuple[str, int | None]]:
-        service = cast(Service, SimpleNamespace(closing=asyncio.Event()))
-        received = messages(cast(AsyncioSubscription, RacingSubscription()), service)
-        found = [await anext(received) for _ in range(2)]
-        await received.aclose()
-        return [(kind, revision) for kind, revision, _ in found]
-
-    assert asyncio.run(first_two()) == [("bookmark", None), ("event", EVENT.revision)]

@@ -26,17 +26,24 @@ from tremula.errors import (
     NotLeader,
     Overloaded,
     Stopping,
+    Timeout,
     TremulaError,
     from_wire,
 )
 from tremula.events import ancestry
 from tremula.lazy_imports import trio
+from tremula.protocol import REPLY_UNTIL
 
 _START_S_MAX: Final = 5.0  # a program may start before its cluster does
 log: Final = logging.getLogger("tremula.client")
 
 Start = int | str | list[Any]
 """A revision, "latest", "earliest", ["time", wall_ms] or ["earliest", revision]."""
+
+
+def is_request(event: Event) -> bool:
+    """Return whether an event was published with `emit`, and so expects a reply."""
+    return not event.is_system and REPLY_UNTIL in event.headers
 
 
 class Subscription:
@@ -177,12 +184,12 @@ class Subscription:
         for fields in events:
             self._received.append(event_from_wire(fields))
         self._resume_at(events[-1][0] + 1)
-        self._changed.set()
+        self._notify()
 
     def take_bookmark(self, revision: int) -> None:
         """Note a bookmark. It becomes the `position` once the events before it were returned."""
         if self._start == "latest":
-            self._changed.set()
+            self._notify()
         self._resume_at(revision + 1)
         if self._received and isinstance(self._received[-1], int):
             self._received[-1] = revision
@@ -198,7 +205,7 @@ class Subscription:
         """Handle the end of the stream: try another node, or keep the error for the reader."""
         problem = Closed() if error is None else from_wire(error)
         link, self._link = self._link, None
-        if isinstance(problem, (Stopping, NoLeader, NotLeader, Overloaded)):
+        if isinstance(problem, (Stopping, NoLeader, NotLeader, Overloaded, Timeout)):
             if link is not None:  # Resume on the next link.
                 link.session.close(f"trying another endpoint: {problem}")
             return
@@ -235,4 +242,8 @@ class Subscription:
     def _end(self, error: TremulaError) -> None:
         if self._ended is None:
             self._ended = error
+        self._notify()
+
+    def _notify(self) -> None:
+        """Wake the reader."""
         self._changed.set()
