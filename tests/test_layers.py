@@ -73,7 +73,7 @@ IO_MODULES = {
     "tremula/runtime/api": "context decorators key_reader",
     "tremula/runtime/loading": "saved_code worker_modules",
     "tremula/runtime": "project",
-    "tremula/jobs": "definition",  # logs a warning
+    "tremula/jobs": "definition output_buffer",  # one logs a warning, and one has a lock
     "tremula/outbox": "metrics relay response_timeout table term urls",
     "tremula/tracing": "sdk sockets",
     "tremula/values": "hazards",
@@ -84,7 +84,7 @@ IO_MODULES = {
     "tremula/workflows/runtimes": "asyncio_timers blocking on_asyncio on_trio step_thread"
     " trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
-    "tremula/runtime/calls": "context deadlines hazard_reporter logs tracebacks",
+    "tremula/runtime/calls": "context deadlines hazard_reporter logs output tracebacks",
     "tremula/runtime/tasks": "asyncio_thread callables callback_result cancel_signal causes"
     " clock interruption signal_handlers span_relay",
 }

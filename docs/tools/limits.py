@@ -18,6 +18,7 @@ MODULES = (
     "tremula.limits.keys",
     "tremula.limits.events",
     "tremula.limits.workflows",
+    "tremula.limits.output",
     "hooks.limits",
 )
 _INTERNAL = tomllib.loads(Path(__file__).with_name("internal.toml").read_text())["constants"]

@@ -1,8 +1,8 @@
 """The live output of jobs: its tables, its events, and what a job's outcomes do to it.
 
 A job has a row here once it has written output or has a follower. From then on, its output, its
-status and its end are events of one topic, keyed by its id and numbered from 1. A reader that sees
-a number skipped has a gap (docs/adr/0118-live-output.md).
+status and its end are events of one topic, keyed by its id. Each has an *offset*, which counts the
+writes and drops before it, so a reader can see a gap (docs/adr/0118-live-output.md).
 
 An *epoch* is the output of one start of the job or of one of its steps. It is *open* until that
 start commits, or else is *dropped*: an event then tells readers to discard it. Every epoch belongs
@@ -20,7 +20,7 @@ import apsw
 from pubsub import output_retention
 from pubsub.apply import Apply
 from tremula.events.event import JOB_OUTPUT
-from tremula.events.output import DROP, ENDS, STATUS
+from tremula.events.output import COUNTED, DROP, ENDS, STATUS
 from tremula.jobs.states import CANCELLED, COMPLETED, NAMES
 from tremula.jobs.validation import QUEUE_PREFIX
 
@@ -29,17 +29,17 @@ WHOLE_JOB: Final = ""  # in place of a step's name
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS job_outputs(
     id INTEGER PRIMARY KEY,
-    events INTEGER NOT NULL,         -- the number of its last event
+    next_offset INTEGER NOT NULL,
     first_revision INTEGER NOT NULL,
     status_revision INTEGER NOT NULL,  -- of its last status event
-    has_ended INTEGER NOT NULL,      -- its last event is an end
+    end_revision INTEGER NOT NULL,   -- 0 unless its last event is an end
     origin_topic TEXT,               -- of the event that the job came from, which readers
     origin_key TEXT                  -- must be allowed to read
 ) STRICT;
 CREATE TABLE IF NOT EXISTS job_epochs(
     id INTEGER NOT NULL,
     step TEXT NOT NULL,              -- empty for the job itself
-    epoch INTEGER NOT NULL,          -- the number of its first event
+    epoch INTEGER NOT NULL,          -- the offset of its first write
     start INTEGER NOT NULL,          -- the worker's count of starts under its lease
     batches INTEGER NOT NULL,
     PRIMARY KEY(id, step)
@@ -56,10 +56,10 @@ END;
 class OutputRow(NamedTuple):
     """The position of a job's events."""
 
-    events: int
+    next_offset: int
     first_revision: int
     status_revision: int
-    has_ended: int
+    end_revision: int
 
 
 class Epoch(NamedTuple):
@@ -80,20 +80,20 @@ def load_followed(connection: apsw.Connection) -> set[int]:
 
 
 def find(connection: apsw.Connection, job_id: int) -> OutputRow | None:
-    query = (
-        "SELECT events, first_revision, status_revision, has_ended FROM job_outputs WHERE id = ?"
-    )
+    query = f"SELECT {', '.join(OutputRow._fields)} FROM job_outputs WHERE id = ?"
     row = connection.execute(query, (job_id,)).get
     return None if row is None else OutputRow(*row)
 
 
-def create(apply: Apply, job_id: int, origin_topic: str | None, origin_key: str | None) -> None:
+def create(
+    apply: Apply, job_id: int, origin_topic: str | None, origin_key: str | None
+) -> OutputRow:
     """Add a job's row. The caller emits its first event next."""
-    apply.connection.execute(
-        "INSERT INTO job_outputs VALUES(?, 0, ?, 0, 0, ?, ?)",
-        (job_id, apply.revision + 1, origin_topic, origin_key),
-    )
+    row = OutputRow(0, first_revision=apply.revision + 1, status_revision=0, end_revision=0)
+    statement = "INSERT INTO job_outputs VALUES(?, ?, ?, ?, ?, ?, ?)"
+    apply.connection.execute(statement, (job_id, *row, origin_topic, origin_key))
     apply.followed_jobs.add(job_id)
+    return row
 
 
 def open_epoch_of(connection: apsw.Connection, job_id: int, step: str) -> Epoch | None:
@@ -124,17 +124,17 @@ def emit(
 ) -> None:
     """Append the next event of a job, if it has a row. Hot path."""
     row = apply.connection.execute(
-        "UPDATE job_outputs SET events = events + 1, has_ended = ?2,"
+        "UPDATE job_outputs SET next_offset = next_offset + ?5, end_revision = iif(?2, ?4, 0),"
         " status_revision = iif(?3, ?4, status_revision) WHERE id = ?1"
-        " RETURNING events, origin_topic, origin_key, (SELECT g.name FROM jobs AS j"
+        " RETURNING next_offset - ?5, origin_topic, origin_key, (SELECT g.name FROM jobs AS j"
         "  JOIN consumer_groups AS g ON g.id = j.group_id WHERE j.id = ?1)",
-        (job_id, kind in ENDS, kind == STATUS, apply.revision + 1),
+        (job_id, kind in ENDS, kind == STATUS, apply.revision + 1, kind in COUNTED),
     ).get
     if row is None:
         return
-    number, origin_topic, origin_key, group = row
+    offset, origin_topic, origin_key, group = row
     queue = group.removeprefix(QUEUE_PREFIX)
-    fields = (queue, job_id, number, kind, epoch, step or None, data, origin_topic, origin_key)
+    fields = (queue, job_id, offset, kind, epoch, step or None, data, origin_topic, origin_key)
     # Without a meta, because browsers read these events, and traces should not fill up with them.
     apply.emit(JOB_OUTPUT, str(job_id), fields, None)
     output_retention.note_event(apply)

@@ -99,6 +99,7 @@ def test_a_case(client: Client, place: str, case: Case, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", writers.JOBS + writers.WORKFLOWS)
 def test_a_follower_gets_output_live_and_keeps_what_commits(client: Client, name: str) -> None:
+    """Sync and async jobs and steps all wait until the follower has seen their output."""
     handle, transcript = client.submit("typed", name, headers={"waits": "yes"}), Transcript()
     for update in handle.follow():
         transcript.add(update)

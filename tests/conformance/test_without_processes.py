@@ -64,6 +64,7 @@ def test_the_cases_in_the_simulator(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", writers.JOBS)
 def test_output_in_the_fake_cluster(fake_cluster: FakeCluster, name: str) -> None:
+    """A failed attempt leaves none."""
     function = getattr(writers, name)
     fake_cluster.client.submit(function)
     outputs = []
@@ -74,6 +75,8 @@ def test_output_in_the_fake_cluster(fake_cluster: FakeCluster, name: str) -> Non
 
 @pytest.mark.slow
 def test_output_in_the_simulator() -> None:
+    """Sync code has no client there, so its output arrives with the flush."""
+
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             for name in writers.JOBS + writers.WORKFLOWS:

@@ -17,6 +17,9 @@ from tests.system_events.ordering import in_order
 from tremula.client import Client
 from tremula.errors import Rejected
 from tremula.events.catalogue import CATALOGUE
+from tremula.events.topics import OUTPUT_TOPIC
+
+BY_WILDCARD = {*CATALOGUE} - {OUTPUT_TOPIC}
 
 WRITERS = ("python", "command")  # the handlers that record their events
 LEADING = ("python-leading", "command-leading")
@@ -34,7 +37,7 @@ async def test_every_handler_type_handles_every_event_type(tmp_path: Path) -> No
         handlers = (*WRITERS, *FILES)
         before = await all_done(scenario, handlers)
         leader = await scenario.cause_all_events()
-        assert types(scenario, scenario.events) == {*CATALOGUE}
+        assert types(scenario, scenario.events) == BY_WILDCARD
         await all_recorded(scenario, WRITERS)
         await scenario.until_files_contain("hosts", "kept")
         await scenario.until_handled(handlers, scenario.events.keys() - before)
@@ -113,7 +116,7 @@ def check_held(scenario: EventScenario, held: Mapping[str, set[int]]) -> None:
     For handlers with shared partitions, it must hold at least some.
     """
     for handler in (*LEADING, "hosts"):
-        assert types(scenario, held[handler]) == {*CATALOGUE}, handler
+        assert types(scenario, held[handler]) == BY_WILDCARD, handler
     for handler in (*WRITERS, "members"):
         assert held[handler], handler
     for handler in (*WRITERS, *LEADING):

@@ -11,6 +11,7 @@ from tremula.events.topics import OUTPUT_TOPIC
 WRITE: Final = "write"
 DROP: Final = "drop"
 STATUS: Final = "status"
+COUNTED: Final = (WRITE, DROP)  # by the offset
 ENDS: Final = ("completed", "dead", "cancelled")
 
 OUTPUT_EVENT: Final = EventType(
@@ -20,7 +21,7 @@ OUTPUT_EVENT: Final = EventType(
     {
         "queue": Field("string", "The queue."),
         "id": Field("integer", "The job id, which is also the event's key."),
-        "number": Field("integer", "Counts the job's events of this topic, from 1."),
+        "offset": Field("integer", "How many writes and drops the job has had before this event."),
         "type": Field("string", "What has happened.", (WRITE, DROP, STATUS, *ENDS)),
         "epoch": Field("integer|null", "The start whose output is written or dropped."),
         "step": Field("string|null", "The step of that start, unless it is the job's own."),
@@ -38,7 +39,7 @@ class OutputData(NamedTuple):
 
     queue: str
     id: int
-    number: int
+    offset: int
     type: str
     epoch: int | None
     step: str | None

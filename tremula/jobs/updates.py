@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import Any, Final, Literal, NamedTuple
 
-from tremula.events.output import DROP, ENDS, STATUS, WRITE, OutputData
+from tremula.events.output import COUNTED, DROP, ENDS, STATUS, WRITE, OutputData
 from tremula.values import zoned_json
 
 
@@ -31,7 +31,7 @@ class Transcript:
     def __init__(self) -> None:
         self.status: Any = None  # what the run has last passed to `set_status`
         self.state: str | None = None  # "completed", "dead" or "cancelled", once it has ended
-        self.has_gap = False  # whether the beginning of the output may be missing
+        self.has_gap: bool = False  # whether the beginning of the output may be missing
         self._epochs: dict[int | None, list[Update]] = {}
 
     def add(self, update: Update) -> None:
@@ -65,16 +65,16 @@ class UpdateReader:
     """Converts the events of one job to updates."""
 
     def __init__(self) -> None:
-        self.final_from = 0  # the `number` of `job.follow`: an earlier end has been retried
-        self._number = 0
+        self.ends_after = 0  # from `job.follow`
+        self._offset = 0
         self._status: str | None = None
 
-    def read(self, event: OutputData) -> list[Update]:
-        """Return the updates for the next event. A repeated event has none."""
-        if event.number <= self._number:
-            return []
-        updates = [] if event.number == self._number + 1 else [GAP]
-        self._number = event.number
+    def read(self, revision: int, event: OutputData) -> list[Update]:
+        """Return the updates for the next event."""
+        updates = [] if event.offset == self._offset else [GAP]
+        self._offset = event.offset + (event.type in COUNTED)
+        if event.type in ENDS and revision > self.ends_after:
+            return [*updates, Update("end", event.type)]
         try:
             return updates + self._decode(event)
         except (ValueError, RecursionError):  # its data was erased or redacted
@@ -95,6 +95,4 @@ class UpdateReader:
             status = None if event.data is None else zoned_json.loads(event.data)
             self._status = event.data
             return [Update("status", status)]
-        if event.type in ENDS and event.number >= self.final_from:
-            return [Update("end", event.type)]
         return []

@@ -123,7 +123,7 @@ export type JobOptions = { priority?: "critical" | "high" | "low" | "normal" | I
 export type JobOutcome = { state: "cancelled" | "completed" | "dead" | "held" | "ready" | "running" | "scheduled"; result: string | null; error: string | null; result_encoding?: "base64" | "utf-8" };
 /** The time limits, the retry options and the rate of a job. */
 export type JobPolicy = { timeout_ms?: Integer | null; max_attempts?: Integer | null; backoff_ms?: Array<Integer> | null; backoff_max_ms?: Integer | null; max_age_ms?: Integer | null; expires_ms?: Integer | null; rate_jobs?: Integer | null; rate_ms?: Integer | null };
-export type JobTicket = { after: Integer; number: Integer; ticket: string; expires_ms: Integer; id: Integer };
+export type JobTicket = { after: Integer; ends_after: Integer; ticket: string; expires_ms: Integer; id: Integer };
 export type JobsCancelled = { cancelled: Integer; unchanged?: { [name: string]: Array<Integer> }; continuing?: Orphans; cancelled_children?: Orphans };
 export type JobsRetried = { retried: Integer; unchanged?: { [name: string]: Array<Integer> }; needs_force?: Array<Integer>; paused_queues?: Array<string> };
 /** One operation, such as `{"put": {"key": "a", "value": "1"}}`. */
@@ -166,7 +166,7 @@ export type Orphan = { id: Integer; queue: string; name: string; parent: Integer
 /** The work that continues below dead runs. */
 export type Orphans = { jobs: Array<Orphan>; calls_of: Array<Integer>; more: boolean };
 /** Where the events of a job begin. */
-export type OutputPosition = { after: Integer; number: Integer };
+export type OutputPosition = { after: Integer; ends_after: Integer };
 /** A partition of a consumer group. */
 export type Partition = { partition: Integer; owner: string | null; token: Integer; next_owner: string | null; floor: Integer };
 /** The pause of a circuit breaker. If several nodes have one, that which ends last. */

@@ -15,7 +15,7 @@ from cluster.features.workflows import journal, origins, table
 from hooks.attempts import job_submission
 from pubsub import retention_rules
 from pubsub.group_state import job_outputs, job_tables
-from pubsub.group_state.job_outputs import WHOLE_JOB, Epoch
+from pubsub.group_state.job_outputs import WHOLE_JOB, Epoch, OutputRow
 from pubsub.jobs.changes import load_jobs
 from tremula.events.catalogue import TRIGGERED
 from tremula.events.event import ERASED_TEXT
@@ -87,13 +87,8 @@ def _may_run(apply: ApplyContext, job_id: int, step: str) -> bool:
 
 def _open_epoch(apply: ApplyContext, job_id: int, step: str, start: int) -> Epoch:
     """Drop the output of the previous start, and return an epoch for the caller to store."""
-    if job_outputs.find(apply.connection, job_id) is None:
-        _create(apply, job_id)
-        _emit_status(apply, job_id)
     job_outputs.close_epoch(apply, job_id, step)
-    row = job_outputs.find(apply.connection, job_id)
-    assert row is not None, "it was just created"
-    return Epoch(epoch=row.events + 1, start=start, batches=0)
+    return Epoch(epoch=_row_of(apply, job_id).next_offset, start=start, batches=0)
 
 
 def follow(apply: ApplyContext, queue: Any, job_id: Any) -> dict[str, int] | Rejection:
@@ -107,27 +102,19 @@ def follow(apply: ApplyContext, queue: Any, job_id: Any) -> dict[str, int] | Rej
     if not found:
         return Rejection("unknown_job", f'queue "{queue}" has no job {job_id}')
     _, job = found[0]
-    if job_outputs.find(apply.connection, job_id) is None:
-        _create(apply, job_id)
-    row = job_outputs.find(apply.connection, job_id)
-    assert row is not None, "it was just created"
+    row = _row_of(apply, job_id)
     removed = retention_rules.compacted(apply.connection, OUTPUT_TOPIC, row.first_revision)
     kept_from = row.first_revision if removed is None else removed.first_revision
     has_ended = job.ended_ms is not None
-    number = row.events
+    end_revision = row.end_revision
     # A dead job that was retried has an end as its last event.
-    if row.status_revision < kept_from or row.has_ended != has_ended:
-        _emit_status(apply, job_id)
-        number += 1
+    if row.status_revision < kept_from or bool(end_revision) != has_ended:
+        query = "SELECT status FROM workflow_run_details WHERE id = ?"
+        job_outputs.emit(apply, job_id, STATUS, data=apply.execute(query, (job_id,)).get)
         if has_ended:
             job_outputs.emit(apply, job_id, NAMES[job.state])
-            number += 1
-    return {"after": kept_from - 1, "number": number}
-
-
-def _emit_status(apply: ApplyContext, job_id: int) -> None:
-    query = "SELECT status FROM workflow_run_details WHERE id = ?"
-    job_outputs.emit(apply, job_id, STATUS, data=apply.execute(query, (job_id,)).get)
+            end_revision = apply.revision
+    return {"after": kept_from - 1, "ends_after": end_revision - 1 if has_ended else apply.revision}
 
 
 class _Pruning:
@@ -138,7 +125,10 @@ class _Pruning:
         self.due_at = _PRUNED_FROM
 
 
-def _create(apply: ApplyContext, job_id: int) -> None:
+def _row_of(apply: ApplyContext, job_id: int) -> OutputRow:
+    """Return a job's row, which may be new."""
+    if row := job_outputs.find(apply.connection, job_id):
+        return row
     # No savepoint is open here, so no rollback can revive a job that this forgets.
     pruning = apply.states[_Pruning]
     pruning.created += 1
@@ -146,7 +136,7 @@ def _create(apply: ApplyContext, job_id: int) -> None:
         apply.followed_jobs = job_outputs.load_followed(apply.connection)
         rows = apply.execute("SELECT count(*) FROM job_outputs").get
         pruning.created, pruning.due_at = 0, max(_PRUNED_FROM, rows)
-    job_outputs.create(apply, job_id, *_origin_of(apply, job_id))
+    return job_outputs.create(apply, job_id, *_origin_of(apply, job_id))
 
 
 def _origin_of(apply: ApplyContext, job_id: int) -> tuple[str | None, str | None]:

@@ -45,12 +45,12 @@ OUTPUT_MUTANTS = [
     ),
     Mutant(
         edit("a_gap_in_the_output_is_silent", UpdateReader.read,
-             "event.number == self._number + 1", "True"),
+             "event.offset == self._offset", "True"),
         WRONG_TEXT, pinned=QUIET,
     ),
     Mutant(
         edit("a_late_follower_misses_the_end", operations.follow,
-             "row.status_revision < kept_from", "not row.events"),
+             "row.status_revision < kept_from", "not row.status_revision"),
         STUCK, pinned=QUIET,
     ),
     Mutant(

@@ -10,7 +10,7 @@ from tremula.events.event import SYSTEM_TOPICS
 
 # The released version and fields of each type. Fields are only ever appended. Doing so raises the
 # versions of the type and of the catalogue, so update all three here together.
-RELEASED_VERSION = 8
+RELEASED_VERSION = 9
 RELEASED: dict[str, tuple[int, str]] = {
     "hooks.kv.write_committed": (
         2,
@@ -56,6 +56,7 @@ RELEASED: dict[str, tuple[int, str]] = {
     "hooks.job.cancelled": (1, "queue id name attempt"),
     "hooks.job.cancelling": (1, "queue id name"),
     "hooks.job.moved": (1, "queue id name previous_queue"),
+    "hooks.job.output": (1, "queue id offset type epoch step data origin_topic origin_key"),
     "hooks.audit.changed": (1, "node request name"),
     "hooks.audit.refused": (1, "node principal grant requests"),
     "hooks.audit.commands_ran": (1, "node handler commands failed"),

@@ -57,6 +57,7 @@ def test_codes_never_change() -> None:
         53: "hooks.job.cancelled",
         54: "hooks.job.cancelling",
         55: "hooks.job.moved",
+        56: "hooks.job.output",
         60: "hooks.audit.changed",
         61: "hooks.audit.refused",
         62: "hooks.audit.commands_ran",

@@ -15,11 +15,12 @@ from tremula.jobs.updates import GAP, UpdateReader
 from tremula.limits.output import OUTPUT_BATCH_BYTES_MAX, OUTPUT_BUFFER_BYTES_MAX
 
 
-def event(number: int, kind: str, data: str | None = None, epoch: int | None = None) -> OutputData:
-    return OutputData("q", 7, number, kind, epoch, None, data, None, None)
+def event(offset: int, kind: str, data: str | None = None, epoch: int | None = None) -> OutputData:
+    return OutputData("q", 7, offset, kind, epoch, None, data, None, None)
 
 
 def test_adjacent_text_is_joined_and_a_batch_stays_until_it_is_acknowledged() -> None:
+    """So the sender and the flush can both send it."""
     buffer = OutputBuffer()
     for text in ("a", "", '"\n'):
         buffer.add_text(text)
@@ -38,6 +39,7 @@ def test_adjacent_text_is_joined_and_a_batch_stays_until_it_is_acknowledged() ->
 
 @pytest.mark.parametrize("character", ["x", "\x01", "\U0001f600"], ids=ascii)
 def test_long_text_is_split_into_batches_within_the_limit(character: str) -> None:
+    """The limit counts bytes after escaping."""
     buffer, text, received = OutputBuffer(), character * 100_000, ""
     buffer.add_text(text)
     while batch := buffer.next_batch():
@@ -48,6 +50,7 @@ def test_long_text_is_split_into_batches_within_the_limit(character: str) -> Non
 
 
 def test_a_refused_write_adds_nothing() -> None:
+    """The error names the limit."""
     buffer = OutputBuffer()
     with pytest.raises(LimitExceeded, match="output_batch_bytes_max"):
         buffer.add_value(json.dumps([0] * OUTPUT_BATCH_BYTES_MAX))
@@ -56,24 +59,20 @@ def test_a_refused_write_adds_nothing() -> None:
     assert not buffer.has_written
 
 
-def test_a_reader_ignores_repeated_events_statuses_and_unknown_types() -> None:
+def test_a_reader_ignores_repeated_statuses_outdated_ends_and_unknown_types() -> None:
+    """Only a change is an update."""
     reader = UpdateReader()
-    events = [
-        event(1, "status"),
-        event(2, "status", "5"),
-        event(2, "dead"),
-        event(3, "status", "5"),
-    ]
-    events.append(event(4, "newer"))
-    assert [update for each in events for update in reader.read(each)] == [Update("status", 5)]
+    reader.ends_after = 1
+    events = [event(0, "dead"), event(0, "status"), *[event(0, "status", "5")] * 2, event(0, "new")]
+    updates = [update for each in enumerate(events, 1) for update in reader.read(*each)]
+    assert updates == [Update("status", 5)]
 
 
-@pytest.mark.parametrize(
-    "missing", [(3, "write", "[]"), (2, "write", "[erased]"), (2, "write", "1")]
-)
-def test_a_gap_discards_what_a_missing_event_may_have_dropped(missing: Any) -> None:
+@pytest.mark.parametrize("last", [(2, "status"), (1, "write", "[erased]"), (1, "write", "1")])
+def test_a_gap_discards_what_a_missing_event_may_have_dropped(last: Any) -> None:
+    """Unreadable data is a gap too."""
     reader, transcript = UpdateReader(), Transcript()
-    updates = reader.read(event(1, "write", '["a"]', 1)) + reader.read(event(*missing))
+    updates = reader.read(1, event(0, "write", '["a"]', 0)) + reader.read(2, event(*last))
     for update in updates:
         transcript.add(update)
     assert (updates[-1], transcript.text(), transcript.has_gap) == (GAP, "", True)
@@ -81,6 +80,7 @@ def test_a_gap_discards_what_a_missing_event_may_have_dropped(missing: Any) -> N
 
 @pytest.mark.parametrize("pattern", [">", "hooks.>", "hooks.job.>", "hooks.job.*", "*.*.output"])
 def test_no_wildcard_matches_output(pattern: str) -> None:
+    """Existing subscribers, groups and hooks get no new events."""
     assert not Pattern(pattern).matches(OUTPUT_TOPIC)
     assert not patterns_overlap(pattern, OUTPUT_TOPIC)
     assert Pattern(OUTPUT_TOPIC).matches(OUTPUT_TOPIC)

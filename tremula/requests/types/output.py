@@ -16,6 +16,6 @@ class OutputPosition(TypedDict):
     """Where the events of a job begin."""
 
     after: Annotated[int, Doc("Subscribe to the events after this revision.")]
-    number: Annotated[
-        int, Doc("That of the job's newest event. An end with a lower one is outdated.")
+    ends_after: Annotated[
+        int, Doc("Ignore an end up to this revision, because the job was retried after it.")
     ]

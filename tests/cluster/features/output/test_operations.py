@@ -40,10 +40,10 @@ class Writer(Worker):
         """Read as a follower that begins now."""
         position = self.driver.do("job.follow", "q", self.id)
         reader, transcript = UpdateReader(), Transcript()
-        reader.final_from = position["number"]
+        reader.ends_after = position["ends_after"]
         for event in self.driver.log(position["after"] + 1):
             if (event.topic, event.key) == (OUTPUT_TOPIC, str(self.id)) and not transcript.state:
-                for update in reader.read(OutputData.of(event.data)):
+                for update in reader.read(event.revision, OutputData.of(event.data)):
                     transcript.add(update)
         return transcript
 
@@ -61,6 +61,7 @@ def expire_output(driver: Driver) -> None:
 
 
 def test_a_job_without_output_or_followers_has_no_events_rows_or_rule(job: Writer) -> None:
+    """Other jobs and runs leave no trace of the feature."""
     job.do("note", [], [], '"busy"')
     job.commit("a")
     job.complete()
@@ -71,6 +72,7 @@ def test_a_job_without_output_or_followers_has_no_events_rows_or_rule(job: Write
 
 
 def test_batches_apply_once_and_in_order(job: Writer) -> None:
+    """A repeated batch is ignored, and a skipped or oversized one is refused."""
     assert [job.write("a"), job.write("a"), job.write("c", batch=2)] == [True, False, "malformed"]
     assert job.write("b", batch=1)
     assert job.write("x" * OUTPUT_BATCH_BYTES_MAX, batch=2) == "malformed"
@@ -81,6 +83,7 @@ def test_batches_apply_once_and_in_order(job: Writer) -> None:
 
 @pytest.mark.parametrize("outcome", [("nack", [0, "boom"]), ("later", 0)], ids=str)
 def test_a_start_that_writes_nothing_replaces_the_output_too(job: Writer, outcome: Any) -> None:
+    """The end of the lease drops the epoch, whether or not the attempt counts."""
     job.write("first")
     job.settle(*outcome)
     assert job.events()[-1].type == "drop"
@@ -91,13 +94,14 @@ def test_a_start_that_writes_nothing_replaces_the_output_too(job: Writer, outcom
 
 
 def test_an_expired_lease_adds_nothing_and_is_dropped_after_a_restart(tmp_path: Path) -> None:
+    """The restarted node still knows which jobs have output."""
     job = Writer(Driver(tmp_path / "state.db"))
     job.write("first")
     job.driver.reopen()
     job.driver.elapsed_ms += 600_000
     assert job.write("late", batch=1) == "fenced"
     job.driver.do("lease.expire", job.driver.elapsed_ms)
-    assert [each.type for each in job.events()] == ["status", "write", "drop"]
+    assert [each.type for each in job.events()] == ["write", "drop"]
 
 
 def test_a_step_keeps_only_the_start_that_commits(job: Writer) -> None:
@@ -116,6 +120,7 @@ def test_a_step_keeps_only_the_start_that_commits(job: Writer) -> None:
 
 
 def test_a_failed_an_interrupted_and_an_abandoned_step_are_dropped(job: Writer) -> None:
+    """Each is dropped as soon as the cluster knows that it will not commit."""
     for start, step in enumerate(("failed", "interrupted", "abandoned")):
         job.write(f"{step} ", step, start)
     job.step("failed", None, "boom", 1_000)
@@ -127,6 +132,7 @@ def test_a_failed_an_interrupted_and_an_abandoned_step_are_dropped(job: Writer) 
 
 
 def test_a_follower_gets_the_status_and_the_end_of_a_run_without_output(job: Writer) -> None:
+    """A further follower adds no events, and expired statuses are no gap."""
     job.do("note", [], [], '"first"')
     assert job.follow().status == "first"
     job.do("note", [], [], '"second"')
@@ -134,9 +140,13 @@ def test_a_follower_gets_the_status_and_the_end_of_a_run_without_output(job: Wri
     job.follow()
     expected = [("status", '"first"'), ("status", '"second"'), ("completed", None)]
     assert [(each.type, each.data) for each in job.events()] == expected
+    expire_output(job.driver)
+    late = job.follow()
+    assert (late.has_gap, late.status, late.state) == (False, "second", "completed")
 
 
 def test_the_end_of_a_dead_job_is_outdated_by_a_retry(job: Writer) -> None:
+    """A late follower reads past the first end."""
     job.write("first")
     job.settle("dead", "boom")
     assert (job.follow().text(), job.follow().state) == ("", "dead")
@@ -151,6 +161,7 @@ def test_the_end_of_a_dead_job_is_outdated_by_a_retry(job: Writer) -> None:
 def test_a_follower_that_begins_after_retention_gets_a_gap_the_status_and_the_end(
     job: Writer,
 ) -> None:
+    """That holds while the job runs, and after its end."""
     job.do("note", [], [], '"busy"')
     job.write("old")
     expire_output(job.driver)
@@ -165,6 +176,7 @@ def test_a_follower_that_begins_after_retention_gets_a_gap_the_status_and_the_en
 
 
 def test_retention_of_output_does_not_concern_other_readers(job: Writer) -> None:
+    """They get no `Compacted`, and the rule rests once all output is gone."""
     driver = job.driver
     assert not isinstance(driver.do("group.define", "all", ">", 1, "earliest", 0), Rejection)
     job.write("text")
@@ -179,12 +191,14 @@ def test_retention_of_output_does_not_concern_other_readers(job: Writer) -> None
 
 
 def test_a_wait_for_all_events_ignores_output(job: Writer) -> None:
+    """The index of waits follows the rule for wildcards."""
     job.do("wait", "all", [["event", ">", None, job.driver.machine.revision, None]], None)
     job.write("text", "a")
     assert select(job.driver, "count(*) FROM workflow_matches") == 0
 
 
 def test_an_erasure_of_the_job_reaches_its_output_and_what_it_still_writes(job: Writer) -> None:
+    """The text, the status and the names of steps are gone, and readers see a gap."""
     driver = job.driver
     job.do("note", [], [], '"secret status"')
     job.write("secret text", "secret step")
@@ -198,6 +212,7 @@ def test_an_erasure_of_the_job_reaches_its_output_and_what_it_still_writes(job: 
 
 
 def test_the_rows_are_deleted_with_the_job(job: Writer) -> None:
+    """That includes its open epochs."""
     job.write("text")
     job.driver.do("queue.remove", "q")
     assert not (job.driver.rows()["job_outputs"])
@@ -206,4 +221,5 @@ def test_the_rows_are_deleted_with_the_job(job: Writer) -> None:
 
 
 def test_a_held_upgrade_refuses_output() -> None:
+    """A member of the last release could not apply it."""
     assert Writer(Driver(version=15)).write("text") == "unknown_operation"

@@ -54,6 +54,8 @@ async def admin_token(endpoint: str) -> str:
 
 
 async def test_a_replayed_step_writes_nothing_and_the_function_may_not_write(endpoint: str) -> None:
+    """A dead run keeps the output of its completed steps."""
+
     @workflow("chat")
     async def talks(run: Run) -> None:
         await run.step("say", lambda: current_step().output.write("once"))
@@ -70,6 +72,7 @@ async def test_a_replayed_step_writes_nothing_and_the_function_may_not_write(end
 
 
 async def test_other_readers_see_no_output(endpoint: str) -> None:
+    """Only a reader that names the topic gets it."""
     async with working(endpoint, answer) as client, client.subscribe(">") as events:
         await (await client.submit(answer, "hi")).wait(timeout=LONG)
         await client.publish("last", b"")
@@ -84,6 +87,7 @@ async def test_other_readers_see_no_output(endpoint: str) -> None:
 
 
 async def test_a_follower_needs_its_queue_and_a_ticket_allows_one_job(endpoint: str) -> None:
+    """No grant for topics is required."""
     root = await admin_token(endpoint)
     async with working(endpoint, answer, token=root) as admin:
         first, second = [await admin.submit(answer, text) for text in ("mine", "yours")]
@@ -92,7 +96,7 @@ async def test_a_follower_needs_its_queue_and_a_ticket_allows_one_job(endpoint: 
             ticket = await web.job("chat", first.id).create_ticket(expires="1m")
         async with connect(endpoint, ticket["ticket"]) as page:
             own = page.subscribe(OUTPUT_TOPIC, ticket["after"] + 1, key=str(ticket["id"]))
-            assert OutputData.of((await anext(own)).data)[:3] == ("chat", first.id, 1)
+            assert OutputData.of((await anext(own)).data)[:3] == ("chat", first.id, 0)
             for key in (str(second.id), None):
                 with pytest.raises(Forbidden):
                     await anext(page.subscribe(OUTPUT_TOPIC, 1, key=key))
@@ -102,6 +106,7 @@ async def test_a_follower_needs_its_queue_and_a_ticket_allows_one_job(endpoint: 
 
 
 async def test_the_output_of_a_run_needs_the_grant_for_its_event(endpoint: str) -> None:
+    """Without it, following is refused and a wider subscription is redacted."""
     root = await admin_token(endpoint)
     async with working(endpoint, from_event, token=root) as admin:
         async with admin.subscribe("hooks.job.completed") as completions:
@@ -124,6 +129,7 @@ async def test_the_output_of_a_run_needs_the_grant_for_its_event(endpoint: str) 
 
 
 async def test_output_beyond_the_quota_fails_the_attempt(endpoint: str) -> None:
+    """A job does not complete with a part of its output missing."""
     async with connect(endpoint, await admin_token(endpoint)) as admin:
         token = await token_with(admin, "worker", "jobs.work:chat", quota_bytes=20_000)
         handle = await admin.submit(answer, "x" * 30_000)
@@ -133,6 +139,8 @@ async def test_output_beyond_the_quota_fails_the_attempt(endpoint: str) -> None:
 
 
 def test_an_asyncio_client_follows_a_job_that_is_cancelled(endpoint: str) -> None:
+    """The job has ended before the follower begins, and has never run."""
+
     async def main() -> list[Any]:
         async with open_asyncio_client(endpoint) as client:
             handle = await client.submit("chat", "idle")
@@ -143,6 +151,7 @@ def test_an_asyncio_client_follows_a_job_that_is_cancelled(endpoint: str) -> Non
 
 
 async def test_a_pipe_gets_the_committed_text_or_all_updates_as_json(endpoint: str) -> None:
+    """The exit status says whether the job has completed."""
     async with working(endpoint, answer) as client:
         good, bad = [await client.submit(answer, text) for text in ("hi", "never")]
 

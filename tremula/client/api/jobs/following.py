@@ -9,6 +9,7 @@ from typing import Any, Final
 from tremula.client.api.events.subscription import Subscription
 from tremula.client.api.requesting import Requesting
 from tremula.errors import Compacted, HistoryChanged, Rejected, TremulaError
+from tremula.events.event import Event
 from tremula.events.output import OutputData
 from tremula.events.topics import OUTPUT_TOPIC
 from tremula.jobs.updates import Update, UpdateReader
@@ -25,11 +26,11 @@ async def follow(client: Requesting, queue: str, job_id: int) -> AsyncGenerator[
     while True:
         position = await client.request("job.follow", [queue, job_id])
         after = max(after, position["after"])
-        reader.final_from = position["number"]
+        reader.ends_after = position["ends_after"]
         events = Subscription(client.dispatcher, OUTPUT_TOPIC, after + 1, CREDITS, key=str(job_id))
         with closing(events):
-            while data := await _next_event(client, events, queue, job_id):
-                for update in reader.read(data):
+            while event := await _next_event(client, events, queue, job_id):
+                for update in reader.read(event.revision, OutputData.of(event.data)):
                     yield update
                     if update.kind == "end":
                         return
@@ -38,12 +39,12 @@ async def follow(client: Requesting, queue: str, job_id: int) -> AsyncGenerator[
 
 async def _next_event(
     client: Requesting, events: Subscription, queue: str, job_id: int
-) -> OutputData | None:
+) -> Event | None:
     """Return None if retention has removed events, perhaps only those of other jobs."""
     while True:
         try:
             with trio.move_on_after(CHECK_EVERY_S):
-                return OutputData.of((await anext(events)).data)
+                return await anext(events)
         except HistoryChanged:
             raise
         except Compacted:
