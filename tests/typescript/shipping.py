@@ -1,6 +1,6 @@
-"""A worker for a workflow whose children and signal come from TypeScript."""
+"""A worker for workflows whose children, signals and followers are in TypeScript."""
 
-from tremula import Run, open_client, workflow
+from tremula import JobContext, Run, current_step, job, open_client, workflow
 
 
 @workflow("orders")
@@ -10,6 +10,27 @@ async def ship(run: Run, parcels: list) -> list:
     return [run.id, approval.content(), *labels]
 
 
+def say() -> None:
+    step = current_step()
+    print(step.name, step.attempt, file=step.output)
+    step.output.write([step.attempt])
+    if step.attempt == 1:
+        raise ValueError("a planned failure")
+
+
+@workflow("orders")
+async def announce(run: Run) -> None:
+    await run.step("before", say, backoff=["0s"])
+    run.set_status("waiting")
+    await run.wait_for_signal("go")
+    await run.step("after", say, backoff=["0s"])
+
+
+@job("orders")
+def shorten_retention(job: JobContext) -> None:
+    job.client.request("retention.set", ["hooks.job.output", 1_000])
+
+
 if __name__ == "__main__":
     with open_client() as client:
-        client.work("orders", {"ship": ship})
+        client.work("orders", [ship, announce, shorten_retention])

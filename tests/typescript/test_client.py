@@ -91,6 +91,8 @@ async def check_features(project: Path, folder: Path) -> None:
             stack.callback(stack.enter_context(subprocess.Popen(command, env=variables)).kill)  # noqa: ASYNC220
             variables |= {"TREMULA_API": f"https://{address}", "CA": f"{certificates}/ca.crt"}
             await run_suite(project, "features", **variables)
+            variables["NODE_EXTRA_CA_CERTS"] = variables["CA"]  # for `fetch`
+            await run_suite(project, "browser", **variables)
 
 
 async def check_failover(project: Path, folder: Path) -> None:

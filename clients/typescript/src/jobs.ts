@@ -63,6 +63,13 @@ export class JobHandle {
     await this.#transport.send("POST /queues/{queue}/runs/{run}/signals", input, options);
   }
 
+  /** Create a ticket for `follow` of "tremula-client/browser". Send it with `stringifyJson`. */
+  createTicket(given: CallOptions & { lifetimeMs?: number } = {}): Promise<api.JobTicket> {
+    const { lifetimeMs, ...options } = given;
+    const input = { path: { queue: this.queue, id: this.id }, body: { lifetime_ms: lifetimeMs } };
+    return this.#transport.send("POST /queues/{queue}/jobs/{id}/ticket", input, options);
+  }
+
   /** Cancel it, and return whether it was unfinished. `children` cancels those of a dead run. */
   async cancel(given: WriteOptions & { children?: boolean } = {}): Promise<boolean> {
     const { children, ...options } = given;
