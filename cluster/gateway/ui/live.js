@@ -11,13 +11,14 @@ let lastId = 0;
 let failures = 0;
 
 /**
- * Follow a pattern after a revision, or from now on. Return a function that unsubscribes.
+ * Follow a pattern after a revision, or from now on. With `key`, only its events match. Return a
+ * function that unsubscribes.
  * Calls listener.event(event), listener.state("live" | "waiting"), and listener.error(problem) at
  * a permanent failure.
  */
-export function follow(pattern, after, listener) {
+export function follow(pattern, after, listener, key) {
   const id = ++lastId;
-  subscriptions.set(id, { pattern, after, listener });
+  subscriptions.set(id, { pattern, key, after, listener });
   if (socket === null) connect();
   else if (socket.readyState === WebSocket.OPEN) subscribe(id);
   return () => {
@@ -55,8 +56,8 @@ function connect() {
 }
 
 function subscribe(id) {
-  const { pattern, after } = subscriptions.get(id);
-  send({ subscribe: { id, pattern, ...(after === undefined ? {} : { after }) } });
+  const { pattern, key, after } = subscriptions.get(id);
+  send({ subscribe: { id, pattern, key, ...(after === undefined ? {} : { after }) } });
 }
 
 function send(message) {

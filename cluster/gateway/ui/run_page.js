@@ -1,4 +1,4 @@
-// The page of a workflow run: its state, its waterfall, its input and result, and its actions.
+// The page of a workflow run: its state, its waterfall, its output, its input and result, and its actions.
 
 import { openActionDialog } from "./actions.js";
 import { get, path, request } from "./api.js";
@@ -16,6 +16,7 @@ import {
   stateBadges,
 } from "./job_detail.js";
 import { card, inline, remark, spacer, titleBar } from "./layout.js";
+import { RunOutput } from "./run_output.js";
 import { MARKS, childSpans, fold, rowsOf } from "./run_rows.js";
 import { command, count, duration, formatTime, number, truncate } from "./text.js";
 import { TimeAxis } from "./time_axis.js";
@@ -23,6 +24,8 @@ import { legend, waterfall } from "./waterfall.js";
 
 const CHILDREN_PAGE = 50;
 const OPEN_CHILDREN_MAX = 10; // a run with more children shows them on request
+const DRAW_MS = 100; // between two drawings of new output
+const RELOAD_MS = 250; // after a new status or the end
 const REST_FACTOR = 10; // a long journal is read again only after this multiple of the time it took
 
 export class RunPage {
@@ -31,6 +34,8 @@ export class RunPage {
   #onChange;
   #job = null;
   #run = null;
+  #output = null;
+  #isClosed = false;
   #loadedAt = 0;
   #expiresAt = 0;
   #isOpen = new Map(); // by the key of a row
@@ -45,6 +50,12 @@ export class RunPage {
     this.#onChange = onChange;
     const linked = view.parameters.get("children"); // in the links of release 0.8
     if (linked) this.#isOpen.set(Number(linked), true);
+  }
+
+  /** Stop following the run. */
+  close() {
+    this.#isClosed = true;
+    this.#output?.close();
   }
 
   /** Make the next `load` read the run again. */
@@ -74,6 +85,11 @@ export class RunPage {
     this.#children = new Map(await Promise.all(pages));
     this.#job = job;
     this.#run = run;
+    if (!this.#output && !this.#isClosed && !run.is_redacted) {
+      const view = this.#view;
+      const listener = { output: view.throttle(DRAW_MS, this.#draw), change: view.throttle(RELOAD_MS, this.#onChange) };
+      this.#output = new RunOutput(job, listener);
+    }
     this.#loadedAt = Date.now();
     // Unless it has expired meanwhile.
     this.#expiresAt &&= startedAt + (this.#loadedAt - startedAt) * REST_FACTOR;
@@ -105,6 +121,7 @@ export class RunPage {
       jobNotices(job, "run", "input, steps, result, errors and log"),
       summary(job, run),
       !job.is_trimmed && this.#timeline(),
+      this.#output?.render(),
       card(
         contentSections(job, "Input"),
         commandLine(command("workflow", "show", job.queue, job.id)),

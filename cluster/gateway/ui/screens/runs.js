@@ -36,12 +36,14 @@ export function runs(view) {
   const select = () => {
     const id = view.parameters.get("job");
     if (id === (page?.id ?? null)) return;
+    if (page) page.close();
     page = id && new RunPage(view, { draw, onChange });
     state.problem = null;
     scrollTo(0, 0);
   };
 
   select();
+  view.onLeave(() => page && page.close());
   const refresh = view.poll(POLL_MS, state, (_, __, options) => (page || search).load(options), draw);
   view.onNavigate(() => {
     select();

@@ -21,6 +21,7 @@ from tests.harness.waiting import until_sync
 pytestmark = pytest.mark.slow
 
 FLOWS = """
+import time
 from contextlib import suppress
 from tremula import Decline, GiveUp, On, StepFailed, WithEffects, current_step, hook, job, put
 from tremula import workflow
@@ -58,6 +59,18 @@ async def order(run, text):
 async def load(run, total):
     for number in range(total):
         await run.step("row", flaky if number == 600 else int, backoff=["1ms"])
+
+def talk(context, text):
+    step = current_step()
+    step.output.write(f"try {step.attempt}: {text}")
+    while context.client.get(f"chat/{step.attempt}") is None:
+        time.sleep(0.02)
+    if step.attempt == 1:
+        raise OSError("the model is busy")
+
+@workflow("chats")
+def chat(run, text):
+    run.step("answer", talk, run.context, text, backoff=["0s"])
 
 @workflow("naps")
 async def nap(run, length):
@@ -228,3 +241,16 @@ def test_trimmed_work_says_what_it_has_lost(
             assert "cluster retention jobs" in text
             assert not re.search("^(payload|result)", text, re.MULTILINE | re.IGNORECASE)
         assert browser.console_errors == browser.failed_requests == []
+
+
+def test_the_page_shows_output_while_it_is_written(live: LiveGateway, browser: Page) -> None:
+    """No poll could show it, and that of a failed start disappears."""
+    handle = live.client.start_workflow("chats/chat", MARKUP)
+    Dashboard(browser, live.api.port).open_screen(f"runs?queue=chats&job={handle.id}", "try 1: ")
+    assert f"try 1: {MARKUP}" in browser.text()
+    live.client.put("chat/1", b"")
+    browser.wait_for("try 2: ")
+    assert "try 1: " not in browser.text()
+    live.client.put("chat/2", b"")
+    browser.wait_for("completed")
+    assert browser.console_errors == browser.failed_requests == []
