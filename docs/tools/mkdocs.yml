@@ -56,6 +56,7 @@ nav:
           - guides/workers.md
           - guides/job-options.md
           - guides/workflows.md
+          - guides/live-output.md
           - guides/schedules.md
           - guides/django.md
           - guides/from-celery-or-cron.md
@@ -120,6 +121,7 @@ nav:
           - reference/schedules.md
           - reference/django.md
           - reference/celery.md
+          - reference/live-output.md
           - reference/workflows.md
           - reference/defaults.md
           - reference/hazards.md
