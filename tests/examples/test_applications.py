@@ -22,6 +22,7 @@ import pytest
 import trio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from tests.cluster.gateway.ui.browser import Page, find_browser, running_browser
 from tests.examples.telegram import CHAT, TEXT_CHARS_MAX, TOKEN, telegram
 from tests.harness.etcd.programs import program
 from tests.harness.paths import ROOT
@@ -33,6 +34,7 @@ from tests.harness.waiting import until
 
 EXAMPLES = ROOT / "examples"
 COMMAND_S = 240  # one command runs the tests of an example, which start clusters
+GENERATED = shutil.ignore_patterns(".tremula", "__pycache__", "node_modules", "dist")
 NGINX = os.environ.get("TREMULA_NGINX") or shutil.which("nginx")
 
 
@@ -42,9 +44,7 @@ class Application:
     def __init__(self, name: str, folder: Path) -> None:
         self.folder = folder / name
         self.page = (EXAMPLES / name / "README.md").read_text()
-        shutil.copytree(
-            EXAMPLES / name, self.folder, ignore=shutil.ignore_patterns(".tremula", "__pycache__")
-        )
+        shutil.copytree(EXAMPLES / name, self.folder, ignore=GENERATED)
         programs = folder / "bin"
         programs.mkdir()
         for command, start in (("cluster", "-m cluster.cli"), ("python3", "")):
@@ -101,6 +101,12 @@ class Application:
         assert not deadline.cancelled_caught, "it did not stop"
 
         await until(lambda: process.pid not in live_processes().values(), "nothing of it is left")
+
+    def add_typescript_client(self) -> None:
+        """Copy it to where package.json expects it, two levels above the example."""
+        client = "clients/typescript"
+        shutil.copytree(ROOT / client, self.folder.parents[1] / client, ignore=GENERATED)
+        self.environment["npm_config_prefer_offline"] = "true"
 
     async def run_documented(self, line: str) -> str:
         """Run a command that must be in the README, and return its output."""
@@ -172,11 +178,9 @@ async def test_nginx(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_shop(tmp_path: Path) -> None:
     """Each committed order is shipped and counted once, also after the leader is killed."""
-    client, built = "clients/typescript", shutil.ignore_patterns("node_modules", "dist")
-    shutil.copytree(ROOT / client, tmp_path / client, ignore=built)
     shop, (port,) = Application("shop", tmp_path / "examples"), free_port_numbers(1)
-    shutil.rmtree(shop.folder / "labels/node_modules", ignore_errors=True)
-    shop.environment |= {"PORT": str(port), "npm_config_prefer_offline": "true"}
+    shop.add_typescript_client()
+    shop.environment["PORT"] = str(port)
     shop.page, url = shop.page.replace(":8000", f":{port}"), f"http://127.0.0.1:{port}"
     async with shop.running(ready_text="The shop is ready"):
         assert await shop.run_documented(f"curl -d item=tea {url}/orders") == '{"order": 1}'
@@ -369,3 +373,50 @@ async def test_box_office(tmp_path: Path) -> None:
         assert "call give back: completed" in timeline
     office.environment |= {"TREMULA_DEFAULTS": "0.9"}
     assert "3 passed" in await office.do("python3 -m pytest")
+
+
+AGENT_PAGE = "http://127.0.0.1:8480/"
+AGENT_ANSWER = " ".join(f"This is sentence {n} of 12, and it takes its time." for n in range(1, 13))
+RECORD_ANSWERS = """window.shown = [];
+new MutationObserver(() => shown.push(answer.textContent)).observe(answer, {childList: true})"""
+
+
+def interrupt_answer(page: Page, agent: Application) -> None:
+    """Ask, approve, and kill a process whenever two more sentences have appeared."""
+    (leader,) = re.findall(r"\t(\d+)\tyes$", agent.output.read_text(), re.MULTILINE)
+    page.open(AGENT_PAGE)
+    page.wait("window.form?.onsubmit")
+    page.evaluate(RECORD_ANSWERS)
+    page.click("Ask")
+    page.wait_for('refund {"order_id":0}')
+    page.click("Approve")
+    for name, sentence in ("worker", 2), ("gateway", 4), ("leader", 6):
+        page.wait_for(f"sentence {sentence} of")
+        pid = leader if name == "leader" else (agent.folder / f".tremula/{name}.pid").read_text()
+        os.kill(int(pid), signal.SIGKILL)
+    page.wait_for("completed")
+    shown = page.evaluate("shown")
+    assert shown[-1] == AGENT_ANSWER
+    assert all(map(AGENT_ANSWER.startswith, shown)), "a token is repeated or missing"
+    page.call("Page.reload")
+    page.wait("!window.shown && window.note?.textContent === 'completed'")
+    assert page.evaluate("answer.textContent") == AGENT_ANSWER
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(
+    not (NGINX and find_browser() and shutil.which("npm")), reason="needs nginx, Chromium and npm"
+)
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_agent(tmp_path: Path) -> None:
+    """The page has each token once, although the worker, the gateway and the leader die."""
+    agent = Application("agent", tmp_path / "examples")
+    agent.add_typescript_client()
+    agent.environment["PATH"] += f":{Path(str(NGINX)).parent}"
+    agent.environment["PYDANTIC_AI_NO_VERSION_CHECK"] = "1"
+    agent.environment.pop("AGENT_MODEL", None)
+    async with agent.running(ready_text=AGENT_PAGE):
+        await agent.wait_for_output(f"curl {AGENT_PAGE} || true", "Tea shop support")
+        with running_browser(str(find_browser()), tmp_path / "profile") as page:
+            await trio.to_thread.run_sync(interrupt_answer, page, agent)
+        assert (await agent.run_documented("cluster kv get refunds/0")).strip() == "1"
