@@ -197,6 +197,8 @@ EXAMPLES: dict[str, list[Any]] = {
     ],
     "job.schedule_problems": ["mail"],
     "job.note": ["mail", "m", Id.JOB, Id.JOB_LEASE, 50, "text"],
+    "job.output": ["mail", Id.JOB, Id.JOB_LEASE, "", 0, 0, '["text"]'],
+    "job.follow": ["mail", Id.JOB],
     "job.heartbeat": ["mail", "m", {"send": True}],
     "job.worker_ended": ["mail", "gone"],
     "job.give_back": ["mail", "m", Id.JOB_LEASE, [Id.WAITING], 1],

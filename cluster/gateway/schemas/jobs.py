@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, Required
 from pydantic import Field
 from typing_extensions import TypedDict
 
+from cluster.core.machine.access.tickets import TICKET_MS_MAX
 from cluster.gateway.schemas import Encoding, Payload
 from tremula.jobs.declaration import DECLARED, OLDEST_FIRST, type_of
 from tremula.requests.types import jobs
@@ -95,7 +96,8 @@ class JobsRetried(TypedDict, total=False):
 
 
 class JobTicketRequest(TypedDict, total=False):
-    lifetime_ms: TicketLifetime | None
+    # Checked here, because the route writes before it creates the ticket.
+    lifetime_ms: Annotated[TicketLifetime, Field(ge=1, le=TICKET_MS_MAX)] | None
 
 
 class JobTicket(OutputPosition):

@@ -212,7 +212,7 @@ def end_sync_job(output: Output, outcome: Outcome) -> Outcome | Awaitable[Outcom
     """Like `end_job`. A function that runs in the loop of its node cannot block, and leaves the
     rest to that loop."""
     try:
-        output._open_port()
+        may_block = output._open_port().sleep is _block
     except ClientUnavailable:
-        return end_job(output, outcome)
-    return finish(end_job(output, outcome))
+        may_block = False
+    return finish(end_job(output, outcome)) if may_block else end_job(output, outcome)

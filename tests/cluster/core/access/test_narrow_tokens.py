@@ -57,7 +57,7 @@ UNCHANGED: Final = (
     "SELECT * FROM reply_waits WHERE topic NOT LIKE 'shop.%'",
     f"SELECT deadline_ms FROM leases WHERE id = {VAULT_LEASE}",
     "SELECT * FROM access_tokens",
-    "SELECT * FROM retention_rules",
+    "SELECT * FROM retention_rules WHERE pattern != 'hooks.job.output'",  # any output creates it
 )
 KEPT: Final = (
     "SELECT * FROM dead_letter_events WHERE instr(event, CAST(? AS BLOB)) AND group_id NOT IN"

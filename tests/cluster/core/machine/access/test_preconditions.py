@@ -43,6 +43,7 @@ NEED_NO_PRECONDITION = {
     "delayed.cancel": "an id keeps its topic, and an unknown one needs all topics",
     "respond": "the same",
     "group.fetch": "each event is checked when it leaves the group",
+    "job.follow": "each event is checked when it is delivered",
     "batch": "apply rejects the operations that have targets",
     "txn": "the same",
 }
