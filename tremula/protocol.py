@@ -52,6 +52,8 @@ SLOW: Final = 6
 SERIES: Final = "series"
 SERIES_NAMES: Final = tuple(sorted(name for name, row in REQUESTS.items() if row.in_series))
 
+TICKET_STREAMS: Final = "the node's list of streams with tickets (ticket_streams_max)"
+"""The `queue` of Overloaded for one stream of a shared connection, which stays usable."""
 # A mutation that is wrapped with an idempotency key (ADR 0053).
 IDEMPOTENT: Final = "idempotent"
 

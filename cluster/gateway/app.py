@@ -44,7 +44,7 @@ def make_app(service: Service, nodes: Nodes) -> Middleware:
 
     async def connect(websocket: WebSocket) -> None:
         try:
-            async with service.caller(websocket) as caller:
+            async with service.caller(websocket, is_stream=True) as caller:
                 await caller.check("ping")
                 await Socket(websocket, service, caller).serve()
         except TremulaError as error:  # before the handshake; later errors are sent as messages
@@ -112,13 +112,14 @@ class _Endpoint:
 
     def __init__(self, route: Route, service: Service) -> None:
         self._route = route
+        self._is_stream = PREFIX + route.path == STREAM_PATH
         self._validator = RouteValidator(route)
         self._service = service
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
         try:
-            async with self._service.caller(request) as caller:
+            async with self._service.caller(request, is_stream=self._is_stream) as caller:
                 call = RouteCall(request, self._service, caller)
                 try:
                     response = await _respond(self._route, self._validator, call)

@@ -131,6 +131,18 @@ def ticket_create(
     token, it allows only `ping`, `subscribe` and `events.kept`, until it expires."""
 
 
+@Request(
+    "ticket.check",
+    PAGE,
+    "cluster.core.server.ticket_streams:check",
+    "",
+    gets_caller=True,
+    by_ticket=True,
+)
+def ticket_check(ticket: str) -> None:
+    """Fail with `unauthorized` unless a ticket is valid."""
+
+
 @Request("role.set", ACTION, "cluster.core.node.access_requests:set_role", "admin", BOUNDED)
 def role_set(name: str, grants: t.Grants) -> IsNew:
     """Create or replace a role."""

@@ -139,10 +139,11 @@ def subscribe(
     watch: bool | str | None = None,
     queue: str | None = None,
     key: str | None = None,
+    ticket: str | None = None,
 ) -> None:
     """Stream matching events; each uses one credit. `watch` is true to include all system topics,
     or a key prefix to watch. `queue` limits `hooks.job.cancelling` to one queue, and `key` selects
-    the events of one key."""
+    the events of one key. On a connection that tickets share, `ticket` authorizes the stream."""
 
 
 @Request("credit", ONE_WAY, "cluster.core.server.streams:credit", "")

@@ -19,7 +19,9 @@ class GatewayLimits:
     """The limits of one gateway."""
 
     # nginx allows 512 per worker.
-    connections_max: int = limit(1_024, "Open connections. The default on the etcd port is 16384.")
+    connections_max: int = limit(
+        1_024, "Open connections, besides viewers. The default on the etcd port is 16384."
+    )
     address_connections_max: int = limit(
         512, "Open connections from one IP address. The default on the etcd port is 12288."
     )
@@ -27,8 +29,10 @@ class GatewayLimits:
     caller_requests_max: int = limit(256, "Concurrent requests per caller, even waiting ones.")
     caller_streams_max: int = limit(256, "Streams and WebSockets per caller.")
     callers_max: int = limit(128, "Most recent callers that keep a connection to the nodes.")
+    # They take about 250 MiB.
+    viewers_max: int = limit(8_192, "Streams and WebSockets with a ticket, if descriptors allow.")
     # A quarter of the connections that a node accepts.
-    tickets_max: int = limit(256, "Stream tickets in use. Each keeps a connection to the nodes.")
+    tickets_max: int = limit(256, "Tickets with a connection of their own, to nodes before 0.9.")
     # Guessing is slowed down; a valid token is not affected.
     refusals_per_s_max: int = limit(10, "Invalid tokens per second from one IP address.")
     # Apache allows 8 KiB for each line, nginx 32 KiB in total.
@@ -44,7 +48,7 @@ class GatewayLimits:
         """Check the relations between the limits."""
         assert 0 < self.address_connections_max <= self.connections_max
         assert min(self.caller_requests_max, self.caller_streams_max, self.callers_max) > 0
-        assert min(self.refusals_per_s_max, self.tickets_max) > 0
+        assert min(self.refusals_per_s_max, self.tickets_max, self.viewers_max) > 0
         assert self.head_bytes_max >= 1024, "browsers send 1 KiB of headers"
         assert 0 < self.body_bytes_max <= min(REQUEST_BYTES_MAX, self.bodies_bytes_max)
         assert min(self.head_ms_max, self.body_ms_max, self.idle_ms_max) >= 1_000

@@ -44,6 +44,8 @@ class ServerLimits:
     page_rows_max: int = limit(1_000, "Rows in one page of `range` or `events.read`.")
     page_bytes_max: int = limit(2 * MIB, "Size of one such page.")
     subscriptions_max: int = limit(256, "Subscriptions per connection.")
+    # Four gateways with their default number of viewers.
+    ticket_streams_max: int = limit(32_768, "Subscriptions of tickets that share connections.")
     events_per_turn: int = limit(256, "Events sent to a subscription before the next is served.")
     bookmark_s: float = limit(2.0, "Idle seconds after which a subscriber gets a bookmark.")
     backup_idle_s: float = limit(300.0, "Seconds after which a backup that is not read is dropped.")
@@ -70,5 +72,5 @@ class ServerLimits:
         assert 1 <= self.idempotency_window_ms <= TTL_MS_MAX
         assert 1 <= self.idempotency_bytes_max <= INTEGER_MAX
         assert min(self.connections_max, self.pipelined_requests_max) > 0
-        assert min(self.subscriptions_max, self.events_per_turn) > 0
+        assert min(self.subscriptions_max, self.ticket_streams_max, self.events_per_turn) > 0
         assert min(self.greeting_s, self.bookmark_s, self.backup_idle_s) > 0

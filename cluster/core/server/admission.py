@@ -12,6 +12,9 @@ certificates.
 
 When a client's rights change, its connection is closed, and it reconnects with the new rights. So
 no stream outlives the grant that allowed it.
+
+A gateway can *share* a connection among tickets. A valid ticket opens it, but gives it no rights:
+each subscription on it names its own ticket, and is checked against that (ticket_streams.py).
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ class Rights(NamedTuple):
     until_s: float = inf  # expiry, in Unix time
     is_handler: bool = False  # a handler of this node, which veto rules exempt by default
     ticket: tickets.TicketScope | None = None  # the only events that it may read, within its grants
+    shares_tickets: bool = False  # it may only present tickets
 
 
 class Credentials(NamedTuple):
@@ -67,6 +71,7 @@ class Credentials(NamedTuple):
     key_id: str = ""  # of its certificate
     # Set if a node's gateway has verified the certificate above: the key id of that node's own.
     proxy_key_id: str = ""
+    shares_tickets: bool = False  # set by the handshake, in place of the ticket that it has checked
 
     @classmethod
     def of(cls, subject: Subject | None, details: dict[str, Any]) -> Credentials:
@@ -175,6 +180,8 @@ class Admission:
         """Return the rights for these credentials, or None if they are not accepted."""
         if self.is_revoked(credentials):
             return None
+        if credentials.shares_tickets:
+            return Rights(ANONYMOUS, (), shares_tickets=True)
         snapshot, name = self._current_state(), credentials.certificate
         if credentials.jwt is not None:
             subject, roles, until_s = credentials.jwt
@@ -245,7 +252,7 @@ class Admission:
         """Refuse and audit a request that needs a grant that the client lacks."""
         if (need := self._missing(rights, name, args, is_current=True)) is not None:
             self._node.report_refusal(rights.principal, str(need))
-            is_ticket = rights.ticket is not None
+            is_ticket = rights.ticket is not None or rights.shares_tickets
             raise Forbidden("the stream ticket" if is_ticket else rights.principal, str(need))
 
     def _missing(
@@ -255,6 +262,8 @@ class Admission:
         row = REQUESTS.get(name)
         if row is None or rights.grants is None:
             return None  # an unknown request is refused when it is started
+        if rights.shares_tickets:
+            return tickets.missing_when_shared(row, args)
         if rights.ticket and (need := tickets.missing(rights.ticket, row, args)):
             return need
         connection, grants = self._node.machine.connection, rights.grants

@@ -83,6 +83,14 @@ class Authorizer:
         admission.check(rights, name, args)
         return rights
 
+    def for_ticket(self, ticket: str) -> Authorizer:
+        """Return the authorizer of a ticket that this client presents, or raise Unauthorized."""
+        credentials = self.credentials._replace(token=ticket, jwt=None, shares_tickets=False)
+        rights = self._admission.rights(credentials)
+        if rights is None or rights.ticket is None:
+            raise self._admission.refusal(credentials)
+        return Authorizer(self._node, self._admission, self._contain_fault, credentials, rights)
+
     def refusal(self, name: str, args: list[Any]) -> TremulaError | None:
         """Return the error that `check` would raise, or None if the request is allowed."""
         try:

@@ -63,6 +63,7 @@ class Caller:
         "authorizer",
         "credentials",
         "draining",
+        "expiry",
         "heard_at",
         "is_leaving",
         "is_older_submitter",
@@ -85,6 +86,7 @@ class Caller:
         self.rights: Rights | None = None  # set by `admit`
         self.authorizer: Authorizer  # set by `admit`
         self.principal = ""
+        self.expiry = trio.CancelScope(deadline=-inf)  # ends the connection with its credentials
         self.splits_outcomes = False  # its greeting says that it handles `too_costly`
         self.is_older_submitter = False  # its greeting names a release without job definitions
         self.reads_traceparents = True  # false for a Python client before release 0.7
@@ -109,6 +111,11 @@ class Caller:
         self.authorizer = authorizer
         self.credentials, self.rights = authorizer.credentials, authorizer.admitted
         self.principal = self.rights.principal
+
+    def expire_at(self, until_s: float, wall_ms: int) -> None:
+        """Keep the connection open until a Unix time, or a later one that was given before."""
+        deadline = trio.current_time() + until_s - wall_ms / 1000
+        self.expiry.deadline = max(self.expiry.deadline, deadline)
 
     def leave(self) -> None:
         """End all streams and start no more requests, so that the client has to reconnect."""

@@ -112,8 +112,7 @@ class Connection:
                 await send_and_linger(caller.session, refusal)
                 return
             caller.admit(authorizer)
-            valid_s = authorizer.admitted.until_s - self._node.wall_ms() / 1000
-            with trio.move_on_after(max(0.0, valid_s)):
+            with caller.expiry:
                 await self._serve(reader.rest())
         except ProtocolViolation as violation:
             counters.add("violations")

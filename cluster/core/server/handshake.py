@@ -68,6 +68,11 @@ class Handshake:
                 "stranger_certificate" if credentials.token is None else "stranger_token"
             )
             raise self.admission.refusal(credentials)
+        caller.expire_at(rights.until_s, self.node.wall_ms())
+        if rights.ticket is not None and details.get("shares_tickets"):
+            credentials = credentials._replace(token=None, shares_tickets=True)
+            rights = self.admission.rights(credentials)
+            assert rights is not None, "its certificate was accepted just now"
         authorizer = Authorizer(self.node, self.admission, self.contain, credentials, rights)
         session.send_nowait(protocol.server_greeting(version, self._greeting_fields()))
         if details.get("leaves_slow_nodes"):
@@ -131,6 +136,7 @@ class Handshake:
             "watches_queues": True,
             "selects_keys": True,
             "checks_starts": True,
+            "shares_tickets": True,
             "packs_events": True,
             "accepts_source": True,
             "accepts_runs_on": True,

@@ -25,6 +25,7 @@ import trio
 
 from cluster.core.access.redaction import redact_events
 from cluster.core.config.server_limits import ServerLimits
+from cluster.core.machine.machine import Machine
 from cluster.core.server.caller import Caller
 from cluster.core.server.event_store import check_history
 from cluster.core.server.faults import ContainFault
@@ -68,11 +69,12 @@ class Stream(ABC):
 
     REQUEST: ClassVar[str]  # the name of its row in the request table
     FOLLOWS_LOG: ClassVar[bool] = True
-    __slots__ = ("_streams", "caller", "is_silent", "leaderless", "request_id")
+    __slots__ = ("_streams", "caller", "is_following", "is_silent", "leaderless", "request_id")
 
     def __init__(self, streams: Streams, caller: Caller, request_id: int) -> None:
         self.caller = caller
         self.request_id = request_id
+        self.is_following = False  # It is a subscription, and idle at the end of the log.
         self.is_silent = False  # Nothing was sent since the last round of bookmarks.
         self.leaderless = False  # The node had no leader at the last check.
         self._streams = streams
@@ -84,6 +86,10 @@ class Stream(ABC):
     @abstractmethod
     def send_bookmark(self) -> None:
         """Send a bookmark: the revision up to which the log has been read."""
+
+    def send_heartbeat(self) -> None:
+        """Show the client of a silent stream that the connection still works."""
+        self.send_bookmark()
 
     def begin(self, node: ServedNode) -> None:
         """Send the first response, which says where the stream starts."""
@@ -105,6 +111,9 @@ class Stream(ABC):
 
     def resume(self, scanned_to: int) -> None:  # noqa: B027 - only some ever rest
         """Leave the idle state. No event up to `scanned_to` matched in the meantime."""
+
+    def review(self, machine: Machine, wall_ms: int) -> None:  # noqa: B027 - only some can expire
+        """Wake the stream if it may have to end. This is called every second."""
 
     def wake(self) -> None:
         """Schedule the stream, because there may be something to send."""
@@ -137,7 +146,7 @@ class SubscriptionStream(Stream):
     """
 
     REQUEST = "subscribe"
-    __slots__ = ("is_following", "is_watch", "matched_to", "subscription")
+    __slots__ = ("grants", "is_watch", "matched_to", "subscription")
 
     def __init__(
         self,
@@ -150,7 +159,7 @@ class SubscriptionStream(Stream):
         super().__init__(streams, caller, request_id)
         self.subscription = subscription
         self.is_watch = is_watch
-        self.is_following = False  # true while it is idle at the end of the log
+        self.grants = caller.authorizer.restricted_grants  # by which events are redacted
         self.matched_to = streams.scanned_to  # `Streams` has found no match after this revision
 
     def begin(self, node: ServedNode) -> None:
@@ -209,7 +218,7 @@ class SubscriptionStream(Stream):
         last_match = max(self.matched_to, self._streams.unchecked_to)
         pumped = self.subscription.pump(node, events_max, READ_BYTES_MAX, is_published, last_match)
         if pumped.events:
-            grants = self.caller.authorizer.restricted_grants
+            grants = self.grants
             events = pumped.events if grants is None else redact_events(pumped.events, grants)
             self.caller.send(self.request_id, EVENTS, (pumped.first_number, events))
             self.count(len(pumped.events))
@@ -241,6 +250,7 @@ class Streams:
         self.scanned_to = node.machine.revision  # no event up to here matches an idle stream
         self.unchecked_to = 0  # the events from here to `scanned_to` were matched with all streams
         self.events_delivered = 0
+        self.ticket_streams = 0
         self._awake: dict[Stream, None] = {}  # the active streams that are not idle
         self.idle_groups = IdleGroups(node)
         self.split_batches = SplitBatches()
@@ -352,7 +362,7 @@ class Streams:
         """Deliver events until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send_bookmarks)
-            nursery.start_soon(self._end_leaderless)
+            nursery.start_soon(self._review)
             while True:
                 await self._wake.wait()
                 self._wake = trio.Event()
@@ -383,7 +393,8 @@ class Streams:
                     nursery.start_soon(self._wake_when_drained, stream.caller)
                 continue
             has_more = self._pump(stream, step)
-            pumps -= 1
+            # Live deliveries share a turn, which costs more than each of them does.
+            pumps -= not stream.is_following
             if not pumps or self.events_delivered >= delivered_max or trio.current_time() > ends_at:
                 # After a wake-up, the next round includes this stream and those that were woken.
                 if has_more and not self._wake.is_set():
@@ -404,18 +415,21 @@ class Streams:
             await trio.sleep(self._limits.bookmark_s)
             for stream in list(self.active):
                 if stream.is_silent and not stream.caller.is_slow:
-                    stream.send_bookmark()
+                    stream.send_heartbeat()
                 stream.is_silent = True
             self._flush()
 
-    async def _end_leaderless(self) -> None:
-        """End the streams that see no leader at two checks in a row."""
+    async def _review(self) -> None:
+        """End the streams that see no leader at two checks in a row, and review the others."""
         while True:
             await trio.sleep(LEADERLESS_S / 2)
             is_leaderless = self.node.leader is None
+            machine, wall_ms = self.node.machine, self.node.wall_ms()
             for stream in list(self.active):
                 if is_leaderless and stream.leaderless:
                     stream.finish(NoLeader())
+                else:
+                    stream.review(machine, wall_ms)
                 stream.leaderless = is_leaderless
             self._flush()
 

@@ -9,18 +9,27 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+import trio
+
 from cluster.core.server.caller import Caller, Callers
 from cluster.core.server.event_store import check_history
 from cluster.core.server.node import ServedNode
 from cluster.core.server.reads import catch_up
 from cluster.core.server.streams import Streams, SubscriptionStream
+from cluster.core.server.ticket_streams import TicketAccess, TicketStream
 from pubsub import log, retention_rules
 from pubsub.subscription import Subscription
-from tremula.errors import Compacted, HistoryChanged, Malformed, Stopping
+from tremula.errors import (
+    Compacted,
+    HistoryChanged,
+    Malformed,
+    Overloaded,
+    Stopping,
+)
 from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
 from tremula.events.topics import Pattern
 from tremula.limits.events import CREDITS_MAX
-from tremula.protocol import INTEGER_MAX
+from tremula.protocol import INTEGER_MAX, TICKET_STREAMS
 from tremula.values.arguments import is_count
 
 EARLIEST: Final = "earliest"
@@ -37,6 +46,7 @@ class SubscriptionStarter:
         self._node = streams.node
         self._callers = callers
         self._start_task = start_task
+        self._turn = trio.Lock()  # a barrier may release a thousand requests at once
 
     def start(
         self,
@@ -48,6 +58,7 @@ class SubscriptionStarter:
         watch: bool | str | None,
         queue: str | None,
         key: str | None,
+        ticket: str | None,
     ) -> None:
         """Start a subscription. For a watch of keys, `watch` is true or the prefix of the keys."""
         if key is not None and (isinstance(watch, str) or queue is not None):
@@ -55,24 +66,40 @@ class SubscriptionStarter:
         cancellations = SYSTEM_TOPICS[JOB_CANCELLING]
         if queue is not None and pattern != cancellations:
             raise Malformed(f"subscribe: queue requires the pattern {cancellations}")
+        if ticket is not None and not caller.authorizer.admitted.shares_tickets:
+            raise Malformed("subscribe: ticket requires a connection with shares_tickets")
         key_prefix = watch if isinstance(watch, str) else ""
         is_watch = isinstance(watch, str) or bool(watch) or queue is not None
 
         def open_stream() -> None:
-            self._streams.check_limit(caller)
+            access = None
+            if ticket is None:
+                self._streams.check_limit(caller)
+            else:
+                arguments = [pattern, start, credits, watch, queue, key]
+                access = TicketAccess(self._node, caller, ticket, arguments)
+                self._check_ticket_limit()
             matching = Pattern(pattern)
             first, intact_from = _start_of(self._node, start, pattern)
             subscription = Subscription(
                 matching, first, min(credits, CREDITS_MAX), intact_from, key_prefix, queue, key
             )
             caller.detach(request_id)
-            stream = SubscriptionStream(self._streams, caller, request_id, subscription, is_watch)
-            self._streams.add(stream)
+            parts = self._streams, caller, request_id, subscription, is_watch
+            self._streams.add(
+                TicketStream(*parts, access) if access else SubscriptionStream(*parts)
+            )
 
-        if _is_ahead(self._node, start):
+        # This node may not have applied a ticket yet, or the revocation of its token.
+        if ticket is not None or _is_ahead(self._node, start):
             self._start_task(partial(self._open_when_current, caller, request_id, open_stream))
         else:
             open_stream()
+
+    def _check_ticket_limit(self) -> None:
+        maximum = self._callers.limits.ticket_streams_max
+        if self._streams.ticket_streams >= maximum:
+            raise Overloaded(TICKET_STREAMS, maximum)
 
     async def _open_when_current(
         self, caller: Caller, request_id: int, open_stream: Callable[[], None]
@@ -80,10 +107,11 @@ class SubscriptionStarter:
         """Open a stream after a read barrier, unless its request has ended by then."""
         try:
             await catch_up(self._node)
-            if caller.is_leaving:
-                raise Stopping  # its rights have changed
-            if caller.is_pending(request_id):
-                open_stream()
+            async with self._turn:
+                if caller.is_leaving:
+                    raise Stopping  # its rights have changed
+                if caller.is_pending(request_id):
+                    open_stream()
         except Exception as error:
             caller.respond(request_id, self._callers.contain_fault("subscribe", error))
         self._callers.flush()

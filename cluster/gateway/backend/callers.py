@@ -6,17 +6,22 @@ cached, so an invalid one fails fast and evicts no other client. Tokens are sent
 
 A request holds its client through a `CallerLease`, so an evicted client is closed only after its
 last request. A *ticket* is a short-lived token for event streams, which may appear in a URL.
+
+A *viewer* is a stream with a ticket. The first one's client is *shared* with all others: it has
+no rights, and each subscription on it names its own ticket. It can reconnect only while that first
+ticket is valid, and only to a node of release 0.9 or later. Otherwise it is *abandoned*, and its
+viewers lease another. With an older node, each ticket gets a client like a token.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from hashlib import sha256
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from starlette.requests import HTTPConnection
 
@@ -26,6 +31,7 @@ from cluster.gateway.backend.trio_guest import SameThreadClient
 from cluster.gateway.protocol.headers import header, parse_query
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.connection.dispatcher import Dispatcher
+from tremula.client.connection.link import Link
 from tremula.errors import (
     Forbidden,
     HistoryChanged,
@@ -50,7 +56,7 @@ CALLER_NODE_QUERIES_MAX: Final = 8  # of `NODE_QUERIES_MAX`, for one token
 VERIFY_TIMEOUT_MS: Final = 5_000
 VERIFICATIONS_MAX: Final = 32
 """Tokens that are being verified at one time. JWTs are counted separately, because they may wait
-for an identity provider that is down."""
+for an identity provider that is down. So are viewers, which may come by the thousand."""
 VERIFICATIONS_WAITING_MAX: Final = 1_024
 """Tokens that are being verified or are queued for it, as when many tenants connect together."""
 CAPACITY_WAIT_S: Final = 2.0
@@ -60,14 +66,32 @@ REFUSAL_CACHE_S: Final = 1.0
 """How long a refusal is cached, because a page sends many requests at once."""
 _TO_VERIFY: Final = "the gateway's list of tokens to verify"
 _UNKNOWN: Final = "the token is wrong, has expired or was revoked"
+_SHARED: Final = b"shared"  # the key of the shared client
+
+
+class _Credentials(NamedTuple):
+    """What a client is opened with."""
+
+    token: str
+    certificate: Certificate
+    is_viewer: bool
+
+    @property
+    def queue(self) -> str:
+        """The queue in which it waits to be verified."""
+        if self.is_viewer:
+            return "viewers"
+        return "tokens" if self.token == ANONYMOUS or self.token.startswith(PREFIXES) else "JWTs"
 
 
 class GatewayCaller:
     """The client for one token."""
 
-    def __init__(self, token: str, client: AsyncioClient) -> None:
+    def __init__(self, key: bytes, token: str, client: AsyncioClient) -> None:
+        self.key = key
         self.token = token
-        self.is_ticket = token.startswith(TICKET_PREFIX)
+        self.is_ticket = is_ticket(token)
+        self.is_shared = key == _SHARED
         self.client = client
         self.fetch_sessions = FetchSessions(client)
         self.decoder_turn = asyncio.Lock()  # callers take turns in the decoder's thread
@@ -77,7 +101,7 @@ class GatewayCaller:
         self.is_new = True  # the request that it was opened for has not started yet
         self.was_used = True  # since the last `close_unused`
 
-    @property
+    @cached_property
     def dispatcher(self) -> Dispatcher:
         """The core of its client, on which subscriptions run."""
         assert isinstance(self.client, SameThreadClient), "only the simulator has other clients"
@@ -96,6 +120,27 @@ class GatewayCaller:
             return None
 
 
+class _SharedClientMonitor:
+    """Follows the connections of the shared client like a subscription, to abandon it in time."""
+
+    def __init__(self, abandon: Callable[[], None]) -> None:
+        self._abandon = abandon
+
+    def link_up(self, link: Link) -> None:
+        if not shares_tickets(link):
+            self._abandon()
+
+    def take_end(self, error: list[Any] | None) -> None:
+        """Handle that no node accepts the client's ticket any more."""
+        self._abandon()
+
+    def link_lost(self) -> None:
+        """Wait for the next connection."""
+
+    def client_closed(self) -> None:
+        """Do nothing: only `Callers` closes it."""
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class CallerLease:
     """Holds a caller's client for one request or stream.
@@ -105,15 +150,14 @@ class CallerLease:
 
     _callers: Callers
     _key: bytes
-    _token: str
+    _credentials: _Credentials
     _refused: Callable[[], None] | None
-    _certificate: Certificate
     _caller: GatewayCaller = field(init=False)
 
     async def __aenter__(self) -> GatewayCaller:
         try:
             caller = self._callers.find(self._key) or await self._callers.admit(
-                self._key, self._token, self._certificate
+                self._key, self._credentials
             )
         except Unauthorized:
             self._report_refusal()
@@ -127,7 +171,7 @@ class CallerLease:
         is_refused = isinstance(error, Unauthorized)
         if is_refused:
             self._report_refusal()
-        self._callers.release(self._key, self._caller, is_refused=is_refused)
+        self._callers.release(self._caller, is_refused=is_refused)
 
     def _report_refusal(self) -> None:
         if self._refused is not None:
@@ -146,23 +190,32 @@ class Callers:
         self._tickets_max = tickets_max
         self._callers: OrderedDict[bytes, GatewayCaller] = OrderedDict()  # by the hash of the token
         self._verifications: dict[bytes, asyncio.Task[None]] = {}
-        # Limits the concurrent verifications, separately for JWTs and for other tokens.
-        self._turns = {is_jwt: asyncio.Semaphore(VERIFICATIONS_MAX) for is_jwt in (False, True)}
-        self._jwt_verifications: set[bytes] = set()  # a subset of those keys
+        self._queued: Counter[str] = Counter()  # those verifications, by their queue
+        self._turns = defaultdict[str, asyncio.Semaphore](
+            lambda: asyncio.Semaphore(VERIFICATIONS_MAX)
+        )
         self._refusals: dict[bytes, Unauthorized] = {}  # recent ones
         self._closing: set[asyncio.Task[None]] = set()
         self._renewals = 0  # counts the calls of `renew`
         self._released = asyncio.Event()
 
-    def is_known(self, token: str, certificate: Certificate = None) -> bool:
+    def is_known(
+        self, token: str, certificate: Certificate = None, *, is_viewer: bool = False
+    ) -> bool:
         """Return whether the nodes have accepted this token before."""
-        return _key(token, certificate) in self._callers
+        return _key(token, certificate, is_viewer) in self._callers
 
     def caller(
-        self, token: str, refused: Callable[[], None] | None = None, certificate: Certificate = None
+        self,
+        token: str,
+        refused: Callable[[], None] | None = None,
+        certificate: Certificate = None,
+        *,
+        is_viewer: bool = False,
     ) -> CallerLease:
         """Lease the client for a token. `refused` is called if the nodes refuse the token."""
-        return CallerLease(self, _key(token, certificate), token, refused, certificate)
+        key = _key(token, certificate, is_viewer)
+        return CallerLease(self, key, _Credentials(token, certificate, is_viewer), refused)
 
     def find(self, key: bytes) -> GatewayCaller | None:
         """Return a cached caller, or raise Unauthorized if its token was just refused."""
@@ -173,16 +226,30 @@ class Callers:
             self._callers.move_to_end(key)
         return caller
 
-    async def admit(self, key: bytes, token: str, certificate: Certificate) -> GatewayCaller:
+    async def admit(self, key: bytes, credentials: _Credentials) -> GatewayCaller:
         """Verify a new token with the nodes, and return its caller."""
         while (caller := self.find(key)) is None:
-            await self._verify_once(key, token, certificate)
+            shared = self._callers.get(_SHARED) if credentials.is_viewer else None
+            if shared is None:
+                await self._verify_once(key, credentials)
+            elif await self._check_ticket(shared, credentials.token):
+                return shared
         return caller
 
-    def release(self, key: bytes, caller: GatewayCaller, *, is_refused: bool) -> None:
+    async def _check_ticket(self, shared: GatewayCaller, ticket: str) -> bool:
+        """Raise Unauthorized for an invalid ticket. Return False if the client is evicted."""
+        shared.was_used = True
+        try:
+            await shared.client.request("ticket.check", [ticket], timeout_ms=VERIFY_TIMEOUT_MS)
+        except TremulaError as error:
+            if not shared.is_evicted:
+                raise Unauthorized(_UNKNOWN) if isinstance(error, Unauthorized) else error from None
+        return not shared.is_evicted
+
+    def release(self, caller: GatewayCaller, *, is_refused: bool) -> None:
         """End a lease. After a refusal, evict the caller so that its token is verified again."""
-        if is_refused:
-            self._evict(key, caller)
+        if is_refused and not caller.is_shared:
+            self._evict(caller)
         caller.users -= 1
         self._released.set()
         if caller.is_evicted and not caller.users:
@@ -199,64 +266,65 @@ class Callers:
 
     def close_unused(self) -> None:
         """Close the clients that were not used since the last call."""
-        for key, caller in list(self._callers.items()):
+        for caller in list(self._callers.values()):
             if not (caller.was_used or caller.users):
-                self._evict(key, caller)
+                self._evict(caller)
             caller.was_used = False
 
     def renew(self) -> None:
         """Use new clients for future requests. Running requests keep their current client."""
         self._renewals += 1
-        for key, caller in list(self._callers.items()):
-            self._evict(key, caller)
+        for caller in list(self._callers.values()):
+            self._evict(caller)
 
     async def aclose(self) -> None:
         """Close all clients."""
-        for key, caller in list(self._callers.items()):
-            self._evict(key, caller)
-            if caller.users:
-                self._close(caller.client)
+        for caller in list(self._callers.values()):
+            self._abandon(caller)
         await asyncio.gather(*self._verifications.values(), *self._closing, return_exceptions=True)
 
-    async def _verify_once(self, key: bytes, token: str, certificate: Certificate) -> None:
+    async def _verify_once(self, key: bytes, credentials: _Credentials) -> None:
         """Verify a token. Concurrent requests with the same token share one attempt."""
-        verification = self._verifications.get(key)
+        verification, queue = self._verifications.get(key), credentials.queue
         if verification is None:
-            is_jwt = token != ANONYMOUS and not token.startswith(PREFIXES)
-            jwts = len(self._jwt_verifications)
-            if (jwts if is_jwt else len(self._verifications) - jwts) >= VERIFICATIONS_WAITING_MAX:
+            if self._queued[queue] >= VERIFICATIONS_WAITING_MAX:
                 raise Overloaded(_TO_VERIFY, VERIFICATIONS_WAITING_MAX)
-            if is_jwt:
-                self._jwt_verifications.add(key)
-            verification = asyncio.create_task(self._verify_in_turn(key, token, certificate))
+            self._queued[queue] += 1
+            verification = asyncio.create_task(self._verify_in_turn(key, credentials))
             self._verifications[key] = verification
-            verification.add_done_callback(lambda task: self._verification_done(key, task))
+            verification.add_done_callback(partial(self._verification_done, key, queue))
         await asyncio.shield(verification)
 
-    def _verification_done(self, key: bytes, verification: asyncio.Task[None]) -> None:
+    def _verification_done(self, key: bytes, queue: str, verification: asyncio.Task[None]) -> None:
         del self._verifications[key]
-        self._jwt_verifications.discard(key)
+        self._queued[queue] -= 1
         if not verification.cancelled():
             verification.exception()  # mark it as retrieved: the waiting requests may be gone
 
-    async def _verify_in_turn(self, key: bytes, token: str, certificate: Certificate) -> None:
-        turns = self._turns[key in self._jwt_verifications]
+    async def _verify_in_turn(self, key: bytes, credentials: _Credentials) -> None:
+        turns = self._turns[credentials.queue]
         try:
             await asyncio.wait_for(turns.acquire(), VERIFY_TIMEOUT_MS / 1000)
         except TimeoutError:
             raise Overloaded(_TO_VERIFY, VERIFICATIONS_MAX) from None
         try:
-            await self._verify(key, token, certificate)
+            if not (credentials.is_viewer and _SHARED in self._callers):
+                await self._verify(key, credentials)
         finally:
             turns.release()
 
-    async def _verify(self, key: bytes, token: str, certificate: Certificate) -> None:
-        renewals = self._renewals
-        open_client = partial(self._open, certificate=certificate) if certificate else self._open
-        client = await asyncio.to_thread(open_client, token)
+    async def _verify(self, key: bytes, credentials: _Credentials) -> None:
+        renewals, (token, certificate, is_viewer) = self._renewals, credentials
+        options: dict[str, Any] = {"certificate": certificate} if certificate else {}
+        if is_viewer:
+            options["shares_tickets"] = True
+        client = await asyncio.to_thread(self._open, token, **options)
+        caller = GatewayCaller(key, token, client)
         try:
             await client.request("ping", timeout_ms=VERIFY_TIMEOUT_MS)
-            await self._wait_for_capacity(is_ticket=token.startswith(TICKET_PREFIX))
+            is_shared = is_viewer and shares_tickets(caller.dispatcher.link)
+            if not is_shared:
+                await self._wait_for_capacity(is_ticket=caller.is_ticket)
         except Unauthorized as error:
             self._close(client)
             refusal = Unauthorized(_UNKNOWN) if token else error
@@ -266,14 +334,17 @@ class Callers:
         except BaseException:
             self._close(client)
             raise
-        if renewals == self._renewals:
-            self._callers[key] = GatewayCaller(token, client)
-        else:  # it may have the old list of nodes, so `admit` opens another
+        if renewals != self._renewals:  # it may have the old list of nodes: `admit` opens another
             self._close(client)
+        elif is_shared:
+            self._share(token, client)
+        else:
+            self._callers[key] = caller
 
     async def _wait_for_capacity(self, *, is_ticket: bool) -> None:
         """Tickets have their own limit, so that open pages cannot lock out tokens."""
-        limit, noun = (self._tickets_max, "tickets") if is_ticket else (self._callers_max, "tokens")
+        limit = self._tickets_max if is_ticket else self._callers_max
+        noun = "tickets in use (tickets_max)" if is_ticket else "tokens in use"
         try:
             async with asyncio.timeout(CAPACITY_WAIT_S):
                 while not self._make_room(limit, is_ticket=is_ticket):
@@ -281,22 +352,36 @@ class Callers:
                     await self._released.wait()
         except TimeoutError:
             self.on_full("tickets_max" if is_ticket else "callers_max")
-            raise Overloaded(f"the gateway's list of {noun} in use", limit) from None
+            raise Overloaded(f"the gateway's list of {noun}", limit) from None
 
     def _make_room(self, limit: int, *, is_ticket: bool) -> bool:
         """Evict an idle client if necessary, and return whether another one fits."""
-        alike = [each for each in self._callers.items() if each[1].is_ticket == is_ticket]
+        alike = [each for each in self._callers.values() if each.is_ticket == is_ticket]
         if len(alike) < limit:
             return True
-        for key, caller in alike:
+        for caller in alike:
             if not (caller.users or caller.is_new):
-                self._evict(key, caller)
+                self._evict(caller)
                 return True
         return False
 
-    def _evict(self, key: bytes, caller: GatewayCaller) -> None:
-        if self._callers.get(key) is caller:
-            del self._callers[key]
+    def _share(self, ticket: str, client: AsyncioClient) -> None:
+        """Make a verified client the shared one, unless another was faster."""
+        if _SHARED in self._callers:
+            self._close(client)
+            return
+        shared = self._callers[_SHARED] = GatewayCaller(_SHARED, ticket, client)
+        shared.dispatcher.subscribe(_SharedClientMonitor(partial(self._abandon, shared)))
+
+    def _abandon(self, caller: GatewayCaller) -> None:
+        """Close a client even if it is in use."""
+        self._evict(caller)
+        if caller.users:
+            self._close(caller.client)
+
+    def _evict(self, caller: GatewayCaller) -> None:
+        if self._callers.get(caller.key) is caller:
+            del self._callers[caller.key]
             caller.is_evicted = True
             if not caller.users:
                 self._close(caller.client)
@@ -340,9 +425,25 @@ def known_caller(request: HTTPConnection, callers: Callers) -> bytes | None:
         token = token_of(request)
     except (Unauthorized, Malformed):
         return None
-    if token.startswith(TICKET_PREFIX):
+    return _key(token) if token and not is_ticket(token) and callers.is_known(token) else None
+
+
+def ticket_of(request: HTTPConnection) -> str | None:
+    """Return the ticket of a request, which may be invalid, or None."""
+    try:
+        token = token_of(request)
+    except (Unauthorized, Malformed):
         return None
-    return _key(token) if token and callers.is_known(token) else None
+    return token if is_ticket(token) else None
+
+
+def is_ticket(token: str) -> bool:
+    return token.startswith(TICKET_PREFIX)
+
+
+def shares_tickets(link: Link | None) -> bool:
+    """Return whether the node checks the ticket of each subscription on a viewer's connection."""
+    return link is not None and bool(link.node_info.get("shares_tickets"))
 
 
 def _checked(token: str) -> str:
@@ -352,5 +453,5 @@ def _checked(token: str) -> str:
 
 
 @lru_cache(128)
-def _key(token: str, certificate: Certificate = None) -> bytes:
-    return sha256(repr((token, certificate)).encode()).digest()
+def _key(token: str, certificate: Certificate = None, is_viewer: bool = False) -> bytes:
+    return sha256(repr((token, certificate, is_viewer)).encode()).digest()

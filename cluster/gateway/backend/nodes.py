@@ -82,14 +82,19 @@ class Nodes:
             self.names = names
             self.on_changed()
 
-    def client(self, token: str, certificate: tuple[str, str] | None = None) -> AsyncioClient:
+    def client(
+        self, token: str, certificate: tuple[str, str] | None = None, shares_tickets: bool = False
+    ) -> AsyncioClient:
         """Open a client that uses a caller's token and certificate.
 
         The `Portal` runs the trio client behind the asyncio one: in `host`, or else in its own
         thread.
         """
         options = ClientOptions(
-            token=token or None, for_others=True, caller_certificate=certificate
+            token=token or None,
+            for_others=True,
+            caller_certificate=certificate,
+            shares_tickets=shares_tickets,
         )
 
         def portal() -> Portal:

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from time import monotonic
 from typing import Final
 
@@ -20,16 +20,26 @@ from starlette.types import Scope
 
 from cluster.core.config.gateway import Settings
 from cluster.core.metrics.counters import RateLimitedCounters
+from cluster.core.net import descriptors
 from cluster.core.node.refusals import Limit, Refusals
 from cluster.gateway.backend.callers import (
     TOKEN_CHARACTERS_MAX,
     CallerLease,
     Callers,
     Certificate,
+    GatewayCaller,
+    is_ticket,
     token_of,
 )
 from cluster.gateway.backend.nodes import Nodes
-from cluster.gateway.backend.rate_limiter import RateLimiter
+from cluster.gateway.backend.rate_limiter import DESCRIPTORS, RateLimiter
+from cluster.gateway.backend.subscriptions import (
+    CREDITS,
+    GatewaySubscription,
+    Selection,
+    ViewerSubscription,
+    Wakeup,
+)
 from tremula.errors import Overloaded, Unauthorized
 from tremula.events.event import Event
 
@@ -45,12 +55,12 @@ class Service:
         self._requires_token = settings.requires_token  # cached, because it parses addresses
         limits = settings.limits
         self.callers = callers = Callers(nodes.client, limits.callers_max, limits.tickets_max)
-        self.rate_limiter = RateLimiter(limits)
+        self.rate_limiter = RateLimiter(limits, _raise_descriptor_limit())
         self.refusals = Refusals(title, self._warn_of_refusals, monotonic)
         self.send_heartbeat: Callable[[], None] = lambda: None
         callers.on_full = self.rate_limiter.on_full = self.report_full
         self.closing = asyncio.Event()  # set at shutdown, so that streams end first
-        self._streams: set[asyncio.Event] = set()  # what the task of each one waits for
+        self._streams: set[Wakeup] = set()  # what the task of each one waits for
         self.encoded_events: dict[int, tuple[Event, bytes]] = {}  # recently streamed, by revision
         self.faults = 0  # requests and streams that failed because of a bug in the gateway
         # Decodes large bodies. One thread, because each takes the GIL away from the event loop.
@@ -77,7 +87,7 @@ class Service:
             changed.set()
 
     @contextmanager
-    def waking_at_shutdown(self, changed: asyncio.Event) -> Iterator[None]:
+    def waking_at_shutdown(self, changed: Wakeup) -> Iterator[None]:
         """Set `changed` together with `closing`. Waiting for both would need a task each."""
         self._streams.add(changed)
         try:
@@ -90,11 +100,27 @@ class Service:
         """The addresses of the nodes, for an error message."""
         return [f"{host}:{port}" for host, port in self._nodes.names]
 
-    def caller(self, request: HTTPConnection) -> CallerLease:
+    def caller(self, request: HTTPConnection, *, is_stream: bool = False) -> CallerLease:
         """Lease the caller's client for one request. Raises Unauthorized or Overloaded."""
-        return self.lease(token_of(request), address_of(request))
+        token = token_of(request)
+        return self.lease(token, address_of(request), is_viewer=is_stream and is_ticket(token))
 
-    def lease(self, token: str, address: str, certificate: Certificate = None) -> CallerLease:
+    def subscribe(
+        self,
+        request: HTTPConnection,
+        caller: GatewayCaller,
+        selection: Selection,
+        after: int | None,
+        credits: int = CREDITS,
+    ) -> GatewaySubscription:
+        """Subscribe for a stream's request, to new events or to those after a revision."""
+        if is_ticket(token := token_of(request)):
+            return ViewerSubscription(caller, selection, after, credits, token, self.callers)
+        return GatewaySubscription(caller, selection, after, credits)
+
+    def lease(
+        self, token: str, address: str, certificate: Certificate = None, *, is_viewer: bool = False
+    ) -> CallerLease:
         """Lease the client for a token and a verified certificate, which may both be absent."""
         if not token:
             if certificate is None and self._requires_token:
@@ -102,11 +128,13 @@ class Service:
             return self.callers.caller(token, None, certificate)
         if len(token) > TOKEN_CHARACTERS_MAX:
             raise self._refuse_long_token(token)
-        if not self.callers.is_known(token, certificate):
+        if not self.callers.is_known(token, certificate, is_viewer=is_viewer):
             self.rate_limiter.check_guessing(address, monotonic())
-        return self.callers.caller(
-            token, lambda: self.rate_limiter.count_refusal(address, monotonic()), certificate
-        )
+
+        def count_refusal() -> None:
+            self.rate_limiter.count_refusal(address, monotonic())
+
+        return self.callers.caller(token, count_refusal, certificate, is_viewer=is_viewer)
 
     def _refuse_long_token(self, token: str) -> Unauthorized:
         """Log the reason at most once a minute, because no node sees this token."""
@@ -120,8 +148,11 @@ class Service:
         return Unauthorized(detail)
 
     def report_full(self, key: str, address: str = "") -> None:
-        """Report that a key of `[limits.gateway]` has caused a refusal."""
-        limit = Limit.configured("gateway", key, getattr(self.settings.limits, key))
+        """Report that a key of `[limits.gateway]`, or DESCRIPTORS, has caused a refusal."""
+        if key == DESCRIPTORS:
+            limit = Limit.of_descriptors()
+        else:
+            limit = Limit.configured("gateway", key, getattr(self.settings.limits, key))
         self.refusals.record(limit, address)
 
     def _warn_of_refusals(self, text: str) -> None:
@@ -147,6 +178,16 @@ class Service:
             last = now, asyncio.create_task(self._nodes.problem(needs_ready))
             self._probes[needs_ready] = last
         return await asyncio.shield(last[1])
+
+
+def _raise_descriptor_limit() -> int | None:
+    """Allow as many open files as possible, and return how many of them connections may take."""
+    with suppress(OSError, ValueError):
+        descriptors.raise_limit()
+    maximum = descriptors.limit()
+    if maximum is None:
+        return None
+    return max(maximum - descriptors.RESERVED_FROM_CLIENTS, maximum // 2)
 
 
 def address_of(request: HTTPConnection) -> str:

@@ -2,20 +2,32 @@
 
 It runs in the gateway's event loop, on the dispatcher of its caller's client (trio_guest.py). So an
 event reaches the stream's task without a trio task or another thread.
+
+A *viewer* is a stream with a ticket. All viewers share one client (callers.py).
 """
 
 from __future__ import annotations
 
 import asyncio
+from random import uniform
 from typing import Any, Final, NamedTuple
 
-from cluster.gateway.backend.callers import GatewayCaller
+from cluster.gateway.backend.callers import Callers, GatewayCaller, shares_tickets
 from tremula.client.api.events.subscription import Subscription, is_request
 from tremula.client.connection.link import Link
-from tremula.errors import HistoryChanged, TremulaError
+from tremula.errors import (
+    HistoryChanged,
+    Overloaded,
+    TremulaError,
+    Unauthorized,
+    from_wire,
+)
+from tremula.protocol import TICKET_STREAMS
+from tremula.requests import REQUESTS
 
 CREDITS: Final = 64
 """Events that are buffered for one reader. Each may have a megabyte."""
+MOVE_BACKOFF_S: Final = (0.2, 1.0)  # the range of the delay before a viewer tries again
 
 
 class BeyondLog(HistoryChanged):
@@ -25,6 +37,25 @@ class BeyondLog(HistoryChanged):
         "the position is beyond the log, which ends at revision {restored_revision}: it is wrong,"
         " or comes from another cluster or from before a restore; read the current state again"
     )
+
+
+class Wakeup:
+    """Wakes one waiting task. An `asyncio.Event` takes 700 bytes, and a system call to wait."""
+
+    __slots__ = ("_loop", "_waiter")
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._waiter: asyncio.Future[None] | None = None
+
+    def wait(self) -> asyncio.Future[None]:
+        """Wait for the next call of `set`. Earlier ones do not count."""
+        self._waiter = self._loop.create_future()
+        return self._waiter
+
+    def set(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
 
 class Selection(NamedTuple):
@@ -44,7 +75,7 @@ class GatewaySubscription(Subscription):
     ) -> None:
         """Subscribe to new events, or to those after a revision."""
         self.after = after
-        self.changed = asyncio.Event()
+        self.changed = Wakeup()
         self.is_confirmed = False  # by a node. From then on, it has a `position`.
         self.is_start_checked = after is None  # nodes before release 0.9 confirm any position
         super().__init__(
@@ -91,6 +122,82 @@ class GatewaySubscription(Subscription):
 
     def _notify(self) -> None:
         self.changed.set()
+
+
+class ViewerSubscription(GatewaySubscription):
+    """The subscription of a viewer. If the shared client is abandoned, it moves to another."""
+
+    def __init__(
+        self,
+        caller: GatewayCaller,
+        selection: Selection,
+        after: int | None,
+        credits: int,
+        ticket: str,
+        callers: Callers,
+    ) -> None:
+        self._caller = caller
+        self._ticket = ticket
+        self._callers = callers
+        self._move: asyncio.Task[None] | None = None  # holds the lease of the client it moved to
+        super().__init__(caller, selection, after, credits)
+
+    def close(self) -> None:
+        """Close the subscription, and release a client that it has moved to."""
+        super().close()
+        if self._move is not None:
+            self._move.cancel()
+
+    def link_up(self, link: Link) -> None:
+        """Subscribe, unless an older node would use the rights of another viewer's ticket."""
+        if shares_tickets(link) or not self._caller.is_shared:
+            super().link_up(link)
+
+    def take_end(self, error: list[Any] | None) -> None:
+        """Handle the end of this stream without disturbing the others."""
+        problem = None if error is None else from_wire(error)
+        if self._link is None and self._caller.is_shared:
+            return  # the connection was refused, for another ticket; `client_closed` follows
+        if isinstance(problem, Overloaded) and problem.queue == TICKET_STREAMS:
+            self._link = None
+            self._end(problem)
+        else:
+            super().take_end(error)
+
+    def client_closed(self) -> None:
+        """Continue on another client."""
+        if not self._caller.is_shared or self.error is not None:
+            super().client_closed()
+            return
+        self._link = None
+        self._dispatcher.unsubscribe(self)
+        if self._move is not None:
+            self._move.cancel()
+        self._move = asyncio.create_task(self._use_another_client())
+
+    async def _use_another_client(self) -> None:
+        while True:
+            try:
+                async with self._callers.caller(self._ticket, is_viewer=True) as self._caller:
+                    self._dispatcher = self._caller.dispatcher
+                    self._dispatcher.subscribe(self)
+                    await asyncio.Future()  # until it is cancelled
+            except Unauthorized as error:
+                self._end(error)
+                return
+            except TremulaError:
+                await asyncio.sleep(uniform(*MOVE_BACKOFF_S))
+
+    def _arguments(self, link: Link, credits: int) -> list[Any]:
+        args = super()._arguments(link, credits)
+        if not shares_tickets(link):
+            return args
+        omitted = REQUESTS["subscribe"].argument_names.index("ticket") - len(args)
+        return [*args, *[None] * omitted, self._ticket]
+
+    def _end(self, error: TremulaError) -> None:
+        self._dispatcher.unsubscribe(self)
+        super()._end(error)
 
 
 def _is_any(event: object) -> bool:

@@ -22,13 +22,21 @@ from cluster.gateway.backend.service import Service
 from cluster.gateway.listener.framing import FramedProtocol, closing_response
 
 TOO_MANY: Final = "there are too many connections"
+_SETTINGS: Final = {
+    HTTPStatus.TOO_MANY_REQUESTS: "address_connections_max and trusted_proxies",
+    HTTPStatus.SERVICE_UNAVAILABLE: "connections_max and the limit on open files",
+}
 RETRY_AFTER_S: Final = 1
 REFUSED_MAX: Final = 64
 """Refused connections that may stay open briefly, so that their clients can read the reason."""
 
 
 class ConnectionSlots:
-    """Counts connections. A trusted proxy is exempt from the limit per address."""
+    """Counts connections.
+
+    A trusted proxy is exempt from the limit per address. Viewers have a total limit of their own,
+    so that they cannot crowd out other callers.
+    """
 
     def __init__(self, service: Service) -> None:
         self.limits = service.settings.limits
@@ -41,7 +49,7 @@ class ConnectionSlots:
     def acquire(self, address: str, connection: asyncio.BaseTransport) -> HTTPStatus | None:
         """Take a slot for a connection, or return the status with which to refuse it."""
         taken = self._by_address.get(address, set())
-        if self._count >= self.limits.connections_max:
+        if self._count - self._service.rate_limiter.viewers >= self.limits.connections_max:
             self._service.report_full("connections_max", address)
             return HTTPStatus.SERVICE_UNAVAILABLE
         number = connection.get_extra_info("socket").fileno()
@@ -140,7 +148,8 @@ class GatewayConnection(FramedProtocol):
         refusal = self.slots.acquire(_address(self), self.transport)
         if refusal is not None:
             self.slots.add_refused(self.transport)
-            self.on_refused(closing_response(refusal, TOO_MANY, b"Retry-After: %d" % RETRY_AFTER_S))
+            detail = f"{TOO_MANY}; see {_SETTINGS[refusal]}"
+            self.on_refused(closing_response(refusal, detail, b"Retry-After: %d" % RETRY_AFTER_S))
 
     def on_refused(self, response: bytes) -> None:
         """Send the response to a connection that got no slot, and close it."""

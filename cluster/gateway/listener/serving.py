@@ -16,7 +16,7 @@ import gc
 import logging
 import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Final, TypeAlias
 
 import trio
@@ -95,8 +95,6 @@ async def run_server(
         send_heartbeat()
 
     service.send_heartbeat = send_heartbeat
-    with suppress(OSError, ValueError):  # each connection needs a file descriptor
-        descriptors.raise_limit()
     logging.getLogger("uvicorn.error").setLevel(logging.WARNING)  # its info lines contain full URLs
     http_protocol, websocket_protocol = protocols
     config = uvicorn.Config(

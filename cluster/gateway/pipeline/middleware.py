@@ -23,7 +23,7 @@ from starlette.routing import Match, Route
 from starlette.types import Message, Receive, Scope, Send
 
 from cluster.core.config.gateway import browser_origin
-from cluster.gateway.backend.callers import known_caller
+from cluster.gateway.backend.callers import known_caller, ticket_of
 from cluster.gateway.backend.service import Service, address_of
 from cluster.gateway.pipeline.spans import TRACEPARENT, serve_traced
 from cluster.gateway.protocol import problems
@@ -69,12 +69,16 @@ class Middleware:
         if scope["type"] == "http" and scope["path"] in _PROBES:
             return await (await self._probe(scope["path"]))(scope, receive, send)
         refusal = self._read_head(scope)
+        ticket = ticket_of(request) if refusal is None and scope["path"] == STREAM_PATH else None
         name = (header(request, b"x-request-id") or f"{getrandbits(48):012x}")[:64]
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] in _STARTS:
                 request_id = b"x-request-id", name.encode("latin-1")
                 message["headers"] = [*message.get("headers", ()), request_id]
+                if ticket is not None and scope["type"] == "http":
+                    # An idle connection would count against the limit of the other callers.
+                    message["headers"].append((b"connection", b"close"))
                 if self._settings.cors_origins:
                     self._add_cors_headers(request, MutableHeaders(scope=message))
                 verb, status = scope.get("method", "WebSocket"), message.get("status", 101)
@@ -85,7 +89,7 @@ class Middleware:
         response = refusal or self._refusal(request) or self._options(request)
         if response is None:
             try:
-                with self._acquire_slot(request, began):
+                with self._acquire_slot(request, ticket, began):
                     if TRACEPARENT in headers_of(scope):
                         return await serve_traced(self._app, scope, receive, send_with_headers)
                     return await self._app(scope, receive, send_with_headers)
@@ -93,8 +97,15 @@ class Middleware:
                 response = problems.error_response(error)
         return await response(scope, receive, send_with_headers)
 
-    def _acquire_slot(self, request: HTTPConnection, now: float) -> AbstractContextManager[None]:
+    def _acquire_slot(
+        self, request: HTTPConnection, ticket: str | None, now: float
+    ) -> AbstractContextManager[None]:
         """Take a slot of the caller: its token if that is known, and otherwise its address."""
+        if ticket is not None:
+            # Without a proxy, an address has few connections, and its tokens need some of them.
+            address = address_of(request)
+            owner = (address, ticket) if self._settings.trusted_proxies else address
+            return self.service.rate_limiter.viewer_slot(address, owner, now)
         caller = known_caller(request, self.service.callers) or address_of(request)
         is_stream = request.scope["path"] == STREAM_PATH
         return self.service.rate_limiter.slot(caller, now, is_stream=is_stream)

@@ -18,7 +18,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from cluster.gateway.backend.callers import SUBPROTOCOL, GatewayCaller
 from cluster.gateway.backend.service import Service
-from cluster.gateway.backend.subscriptions import GatewaySubscription, Selection
+from cluster.gateway.backend.subscriptions import Selection
 from cluster.gateway.protocol.bodies import dumps, loads
 from cluster.gateway.routes.streams import error_fields, messages, wait_confirmed
 from tremula.errors import Malformed, TremulaError
@@ -85,7 +85,8 @@ class Socket:
 
     async def _follow(self, subscription_id: int, selection: Selection, after: int | None) -> None:
         try:
-            with closing(GatewaySubscription(self._caller, selection, after)) as events:
+            events = self._service.subscribe(self._websocket, self._caller, selection, after)
+            with closing(events):
                 await wait_confirmed(events, self._service)
                 async with aclosing(messages(events, self._service)) as batches:
                     async for batch in batches:

@@ -95,8 +95,8 @@ class _EventStream(Response):
         self._names_bookmarks = call.flag("bookmarks")
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        credits = 0 if self._is_head else CREDITS
-        events = GatewaySubscription(self._call.caller, self._selection, self._after, credits)
+        call, wanted, credits = self._call, self._selection, 0 if self._is_head else CREDITS
+        events = call.service.subscribe(call.request, call.caller, wanted, self._after, credits)
         watcher = asyncio.create_task(_close_on_disconnect(receive, events))
         try:
             with closing(events):
@@ -104,7 +104,8 @@ class _EventStream(Response):
                 headers = self.raw_headers
                 await send({"type": "http.response.start", "status": 200, "headers": headers})
                 if not self._is_head:
-                    await self._send_messages(events, send)
+                    # In this task, each event would resume the frames of all middleware.
+                    await asyncio.create_task(self._send_messages(events, send))
                 await send({"type": "http.response.body", "body": b""})
         finally:
             watcher.cancel()
@@ -184,7 +185,6 @@ async def wait_confirmed(events: GatewaySubscription, service: Service) -> None:
     """Wait until a node has confirmed a subscription, it has ended, or the gateway stops."""
     with service.waking_at_shutdown(events.changed):
         while not (events.is_confirmed or events.error or service.closing.is_set()):
-            events.changed.clear()
             await events.changed.wait()
 
 
@@ -206,7 +206,6 @@ async def messages(
             if events.is_confirmed:
                 yield [_bookmark(events)]
             while not service.closing.is_set():
-                changed.clear()
                 if events.has_buffered:
                     yield await _take_events(events, service)
                 elif (error := events.error) is not None:

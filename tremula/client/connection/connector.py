@@ -172,6 +172,8 @@ class Connector:
             info["for_others"] = True
             if self._options.caller_certificate:
                 info["caller_certificate"] = self._options.caller_certificate
+        if self._options.shares_tickets:
+            info["shares_tickets"] = True
         if self.tokens.token is not None and self.redirected_to is None:
             info["token"] = self.tokens.token
         return client_greeting(info)

@@ -58,6 +58,9 @@ class ClientOptions:
     # With `for_others`: the name and key id of the certificate that the caller presented. Nodes
     # accept this only from a client that has a node's certificate.
     caller_certificate: tuple[str, str] | None = None
+    # With a stream ticket as `token`: the connection has no rights, and each subscription names its
+    # own ticket. The HTTP gateway serves all of its viewers like this.
+    shares_tickets: bool = False
 
     @property
     def has_token(self) -> bool:

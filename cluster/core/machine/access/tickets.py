@@ -106,6 +106,16 @@ def missing(scope: TicketScope, row: Request, args: list[Any]) -> Need | None:
     return None
 
 
+def missing_when_shared(row: Request, args: list[Any]) -> Need | None:
+    """Return the missing permission if a connection that tickets share may not send a request.
+
+    A request that has a `ticket` is checked against that when it runs.
+    """
+    given = dict(zip(row.argument_names, args, strict=False))
+    is_allowed = row.by_ticket and (not row.arguments or isinstance(given.get("ticket"), str))
+    return None if is_allowed else Need(f"for {row.name}")
+
+
 def keys_problem(key: Any, key_prefix: Any) -> str | None:
     """Return why a ticket cannot be limited to this key or prefix, or None."""
     if key is not None and key_prefix is not None:

@@ -1,0 +1,47 @@
+"""Tests for a connection that tickets share, at the client port."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.core.server import ServerLimits
+from cluster.core.server.admission import Credentials
+from tests.cluster.client_cluster import QUICK, cluster_of
+from tests.cluster.core.machine.access.tickets import LATER_MS, ticket_of
+from tests.cluster.tokens import token_with
+from tests.harness.waiting import until
+from tremula.client import open_client
+from tremula.errors import Forbidden, Unauthorized
+
+pytestmark = pytest.mark.idle_clock
+
+
+async def test_a_shared_connection_has_no_rights() -> None:
+    """It needs a ticket to open, and then allows nothing but to present tickets."""
+    async with cluster_of(1, ServerLimits(ticket_streams_max=1)) as cluster:
+        token = await token_with(cluster, "topics.read:>")
+        ticket = (await ticket_of(cluster, Credentials(None, token), LATER_MS)).token
+        options = replace(QUICK, token=ticket, shares_tickets=True, timeout_ms=1_000)
+        async with open_client(cluster.endpoints, options=options) as client:
+            await client.request("ticket.check", [ticket])
+            for name, args in (
+                ("whoami", []), ("events.kept", [1, "a.b"]), ("subscribe", ["a.b", 1, 1]),
+                ("subscribe", ["b", 1, 1, None, None, None, ticket]),
+            ):  # fmt: skip
+                with pytest.raises(Forbidden):
+                    await client.request(name, args)
+            with pytest.raises(Unauthorized):
+                await client.request("subscribe", ["a.b", 1, 1, None, None, None, token])
+            allowed = ["a.b", 1, 1, None, None, None, ticket]
+            client.dispatcher.send_oneway("subscribe", allowed)
+            await until(lambda: cluster.servers[0].streams.ticket_streams == 1)
+            client.dispatcher.send_oneway("subscribe", allowed)
+            await until(
+                lambda: any("ticket_streams_max" in each for each in cluster.servers[0].counts)
+            )
+        stranger = replace(options, token=None)
+        async with open_client(cluster.endpoints, options=stranger) as client:
+            with pytest.raises(Unauthorized):
+                await client.request("ping")

@@ -1,0 +1,207 @@
+"""Tests for viewers: streams with tickets, which share one connection to the nodes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+import trio
+from websockets.exceptions import InvalidStatus
+from websockets.sync.client import connect
+
+from cluster.core.node.node import Node
+from cluster.gateway.requests.route_call import STREAM_PATH
+from tests.cluster.gateway.http_client import Api
+from tests.harness.cli_node import running_node
+from tests.harness.gateways import TIMEOUT_S, gateway_process
+from tests.harness.ports import free_port_numbers
+from tests.harness.previous_release import ENTRY_VERSION, previous_release
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until_sync
+from tests.upgrades.releases import restart
+from tremula.client import ClientOptions
+from tremula.client.blocking import Client, open_client
+from tremula.effects import publish
+
+HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": str(ENTRY_VERSION)}
+LIMITS = (
+    "viewers_max=12",
+    "connections_max=8",
+    "address_connections_max=8",
+    "caller_streams_max=2",
+)
+
+
+class Site(NamedTuple):
+    """A gateway behind a proxy, and a client with all rights."""
+
+    api: Api
+    admin: Client
+
+    def ticket(self, name: str, pattern: str = "room", **fields: Any) -> str:
+        """Return a ticket of a new token."""
+        token = self.admin.tokens.create(name, [f"topics.read:{pattern}"])["token"]
+        body = {"pattern": pattern, **fields}
+        return str(
+            self.api("POST", "/tickets", body, Authorization=f"Bearer {token}").json["ticket"]
+        )
+
+    @contextmanager
+    def view(self, ticket: str, query: str = "pattern=room") -> Iterator[Iterator[Any]]:
+        """Open a stream, and yield its events' revisions and the kind of its error."""
+        with closing(HTTPConnection("127.0.0.1", self.api.port, timeout=TIMEOUT_S)) as connection:
+            headers = {"Accept": "application/x-ndjson"}
+            connection.request("GET", f"{STREAM_PATH}?{query}&ticket={ticket}", None, headers)
+            with connection.getresponse() as response:
+                assert response.status == 200, response.read()
+                yield (
+                    each["event"]["revision"] if "event" in each else each["error"]["kind"]
+                    for each in map(json.loads, response)
+                    if "bookmark" not in each
+                )
+
+
+@contextmanager
+def site_at(endpoint: str, data: Path) -> Iterator[Site]:
+    (port,) = free_port_numbers(1)
+    operator = ClientOptions(token=(data / "operator-token").read_text().strip())
+    options = ["--trusted-proxy", "127.0.0.1", *(f"--limit={each}" for each in LIMITS)]
+    with (
+        open_client(endpoint, options=operator) as admin,
+        gateway_process(endpoint, f"127.0.0.1:{port}", *options),
+    ):
+        admin.tokens.create("first", ["observe"])
+        yield Site(Api(port), admin)
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Site, Node]]:
+    folder, nodes = tmp_path_factory.mktemp("viewers"), list[Node]()
+    with running_node(folder, "", nodes.append) as at, site_at(at, folder / "data") as site:
+        yield site, nodes[0]
+
+
+@pytest.fixture
+def site(served: tuple[Site, Node]) -> Iterator[Site]:
+    """No stream of a test may remain on the node."""
+    site, node = served
+    yield site
+    until_sync(lambda: node.server is not None and not node.server.streams.ticket_streams)
+
+
+@pytest.mark.slow
+def test_a_ticket_ends_alone(site: Site, served: tuple[Site, Node]) -> None:
+    """Revocation and expiry end one stream each, and the shared connection stays."""
+    server = served[1].server
+    assert server is not None
+    with (
+        site.view(site.ticket("revoked")) as revoked,
+        site.view(site.ticket("changed")) as changed,
+        site.view(site.ticket("widened")) as widened,
+        site.view(site.ticket("brief", lifetime_ms=2_000)) as brief,
+    ):
+        (shared,) = {stream.caller for stream in [*server.streams.active]}
+        site.admin.tokens.revoke("revoked")
+        site.admin.tokens.change("changed", ["observe"])
+        site.admin.tokens.change("widened", ["topics.read:>"])
+        assert [*brief] == ["unauthorized"]
+        revision = site.admin.publish("room", b"")
+        assert ([*revoked], [*changed], next(widened)) == (
+            ["unauthorized"],
+            ["forbidden"],
+            revision,
+        )
+        assert {stream.caller for stream in [*server.streams.active]} == {shared}
+
+
+def test_a_shared_connection_lends_no_rights(site: Site) -> None:
+    """Each viewer has only the rights of its own ticket."""
+    with site.view(site.ticket("wide", "room")):
+        narrow = site.ticket("narrow", "lobby")
+        assert site.api("HEAD", f"/events/stream?pattern=room&ticket={narrow}").status == 403
+        assert site.api("HEAD", "/events/stream?pattern=room&ticket=trt_x").status == 401
+        with pytest.raises(InvalidStatus, match="401"):
+            connect(f"ws://127.0.0.1:{site.api.port}{STREAM_PATH}?ticket=trt_x")
+
+
+def test_viewers_have_a_limit_of_their_own(site: Site) -> None:
+    """More than `connections_max` fit, the next is refused, and other callers are served."""
+    tickets = [site.ticket(f"crowd-{number}") for number in range(7)]
+    token = site.admin.tokens.create("other", ["observe"])["token"]
+
+    def refusal(ticket: str) -> tuple[int, str]:
+        response = site.api("GET", f"/events/stream?pattern=room&ticket={ticket}")
+        return response.status, response.json["detail"].partition("(")[2].partition(")")[0]
+
+    with ExitStack() as stack:
+        views = [stack.enter_context(site.view(each)) for each in tickets[:5] * 2]
+        assert refusal(tickets[0]) == (429, "caller_streams_max")
+        views += [stack.enter_context(site.view(each)) for each in tickets[5:6] * 2]
+        assert refusal(tickets[6]) == (429, "viewers_max")
+        assert site.api("GET", "/whoami", Authorization=f"Bearer {token}").status == 200
+        revision = site.admin.publish("room", b"")
+        assert {next(each) for each in views} == {revision}
+
+
+@pytest.mark.slow
+def test_a_stalled_viewer_holds_no_other(site: Site) -> None:
+    """It lags by more than all buffers hold, and later gets everything."""
+    ticket, revisions = site.ticket("stalled", "large"), list[int]()
+    with site.view(ticket, "pattern=large") as stalled, site.view(ticket, "pattern=large") as quick:
+        for _ in range(16):
+            first, count = site.admin.publish_batch([publish("large", b"x" * 65_536)] * 20)
+            revisions += range(first, first + count)
+            assert [next(quick) for _ in range(count)] == revisions[-count:]
+        assert [next(stalled) for _ in revisions] == revisions
+
+
+@pytest.mark.slow
+async def test_viewers_move_between_connections_and_releases(tmp_path: Path) -> None:
+    """A node of 0.8 never serves one viewer with another's ticket, and makes no keyed ticket."""
+    released = previous_release(tmp_path / "release")
+    cluster = RealCluster(tmp_path / "cluster", ["a"])
+    cluster.nodes["a"].environment = released
+
+    def run(site: Site) -> None:
+        def check_keys_are_refused(name: str) -> None:
+            token = site.admin.tokens.create(name, ["topics.read:room"])["token"]
+            for field in ("key", "key_prefix"):
+                body = {"pattern": "room", field: "42"}
+                assert (
+                    site.api("POST", "/tickets", body, Authorization=f"Bearer {token}").status
+                    == 400
+                )
+
+        check_keys_are_refused("released")
+        with site.view(site.ticket("early"), "pattern=room&key=42") as early:
+            site.admin.publish("room", b"", key="421")
+            revision = site.admin.publish("room", b"", key="42")
+            assert next(early) == revision
+            trio.from_thread.run(restart, cluster, "a", HOLD)
+            check_keys_are_refused("held")
+            for number, environment in enumerate((HOLD, released)):
+                with (
+                    site.view(site.ticket(f"opener-{number}")) as opener,
+                    site.view(site.ticket(f"guest-{number}")) as guest,
+                ):
+                    if environment is HOLD:  # so the shared client cannot reconnect
+                        site.admin.tokens.revoke(f"opener-{number}")
+                        assert [*opener] == ["unauthorized"]
+                    trio.from_thread.run(restart, cluster, "a", environment)
+                    revision = site.admin.publish("room", b"", key="42")
+                    assert (next(guest), next(early)) == (revision, revision)
+                    if environment is released:
+                        site.admin.tokens.revoke(f"guest-{number}")
+                        assert [*guest] == ["unauthorized"]
+
+    def run_with_gateway() -> None:
+        with site_at(str(cluster.endpoint("a")), cluster.nodes["a"].data_dir) as site:
+            run(site)
+
+    async with cluster:
+        await trio.to_thread.run_sync(run_with_gateway)
