@@ -100,7 +100,13 @@ class Hosts(ABC):
         return max(leaders, key=lambda machine: machine.core.term, default=None)
 
     def open_client(
-        self, number: int, random: Random, *, first: str | None = None, token: str | None = None
+        self,
+        number: int,
+        random: Random,
+        *,
+        first: str | None = None,
+        token: str | None = None,
+        shares_tickets: bool = False,
     ) -> AbstractAsyncContextManager[Client]:
         """Open a production client on its own host. It tries the nodes in a random order."""
         names = random.sample(self.names, len(self.machines))
@@ -110,7 +116,7 @@ class Hosts(ABC):
             [(name, CLIENT_PORT) for name in names],
             network=self.site.links.at(client_host(number)),
             random=random,
-            options=ClientOptions(token=token),
+            options=ClientOptions(token=token, shares_tickets=shares_tickets),
         )
 
 

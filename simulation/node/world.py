@@ -52,6 +52,7 @@ from simulation.node.workloads.events.replays import Replays
 from simulation.node.workloads.events.requests import Requests
 from simulation.node.workloads.events.retention import Retention
 from simulation.node.workloads.events.subscribers import Subscribers
+from simulation.node.workloads.events.viewers import Viewers
 from simulation.node.workloads.forwarding.forwards import Forwards
 from simulation.node.workloads.handlers.controls import Controls
 from simulation.node.workloads.handlers.hook_workers import HookWorkers
@@ -151,6 +152,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
 NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "contended_jobs": ContendedJobs,
     "live_output": LiveOutput,
+    "viewers": Viewers,
     "damage": damage.Damage,
     "liveness": Liveness,
 }

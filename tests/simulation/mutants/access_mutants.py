@@ -10,10 +10,14 @@ from cluster.core.machine.access import fingerprints, preconditions, tickets
 from cluster.core.machine.access import state as access_state
 from cluster.core.server.admission import Admission
 from cluster.core.server.authorizer import Authorizer
+from cluster.core.server.streams import SubscriptionStream
+from cluster.core.server.ticket_streams import TicketAccess
 from cluster.features.vetoes import operations as veto_operations
+from pubsub.subscription import Subscription
 from tests.simulation.mutants.mutant import Mutant, edit
 
 TOKENS = {"workloads": ("tokens",)}
+VIEWERS = {"workloads": ("viewers",)}
 LAGGING = {"faults": {"slow_link": 1.0}, "fault_rate": 1.0}
 RACES = {"workloads": ("races",), "faults": {}, "membership_rate": 0.0, "clients": 1}
 REVOCATIONS = {"workloads": ("revocations",)}
@@ -129,5 +133,27 @@ ACCESS_MUTANTS = [
         ),
         "ticket allows another pattern",
         pinned=TOKENS,
+    ),
+    Mutant(
+        edit(
+            "a_shared_stream_is_checked_once", TicketAccess.check, "if has_expired or", "if 0 and"
+        ),
+        "viewer outlives its token",
+        pinned=VIEWERS,
+    ),
+    Mutant(
+        edit("a_key_search_skips_an_event", Subscription._read, "end - 1", "end"),
+        "viewer of a key got other events",
+        pinned=VIEWERS,
+    ),
+    Mutant(
+        edit(
+            "only_the_last_match_is_noted",
+            SubscriptionStream.note_match,
+            "wanted.matches.append(revision)",
+            "wanted.matches = [revision]",
+        ),
+        "viewer of a key got other events",
+        pinned=VIEWERS,
     ),
 ]
