@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests.cluster.cli.console.pseudo_terminal import run_on_terminal
 from tests.harness.cli_node import run_at
 from tests.tremula.workflows.workers import LONG, connect, fails, suspended, working
 from tremula import (
@@ -164,3 +165,24 @@ async def test_a_pipe_gets_the_committed_text_or_all_updates_as_json(endpoint: s
         failed = await follow("job", "follow", "chat", bad.id)
         assert (failed.code, failed.out) == (1, "")
         assert "a planned failure" in failed.err
+
+
+@pytest.mark.slow
+async def test_a_terminal_is_told_of_a_drop_and_gets_no_escape_sequences(endpoint: str) -> None:
+    """The text of a job comes from its users."""
+
+    @job("chat", backoff="0s")
+    async def retried(job: JobContext) -> None:
+        async with job.client.subscribe(OUTPUT_TOPIC, key=str(job.id)) as events:
+            job.output.write(f"{job.attempt}: \x1b[2J")
+            while OutputData.of((await anext(events)).data).type != "write":
+                pass
+        if job.attempt == 1:
+            raise ValueError("a planned failure")
+
+    async with working(endpoint, retried) as client:
+        handle = await client.submit(retried)
+        arguments = "job", "follow", "chat", str(handle.id), "-e", endpoint
+        shown = await trio.to_thread.run_sync(run_on_terminal, *arguments)
+    assert shown.splitlines()[-1] == r"2: \u001b[2J"
+    assert "did not commit" in shown
