@@ -30,7 +30,7 @@ from benchmarks.peers.targets import Target, at_most
 from cluster.core.net.descriptors import raise_limit
 from cluster.gateway.requests.route_call import STREAM_PATH
 from cluster.gateway.routes.streams import HEARTBEAT_S
-from tests.harness.cleanup import scratch_folder
+from tests.harness.cleanup import kill_at_exit, scratch_folder
 from tests.harness.gateways import TIMEOUT_S, gateway_process
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
@@ -187,7 +187,11 @@ def starlette() -> Iterator[System]:
         connection.request("POST", "/publish", json.dumps(events))
         connection.getresponse().read()
 
-    with subprocess.Popen(command) as process, closing(HTTPConnection(HOST, port)) as connection:
+    with (
+        subprocess.Popen(command, start_new_session=True) as process,
+        closing(HTTPConnection(HOST, port)) as connection,
+    ):
+        kill_at_exit(process.pid)
         try:
             until_sync(is_listening)
             yield System(port, [process.pid], paths, publish_all)

@@ -30,7 +30,8 @@ IO_MODULES = {
     "cluster/core/metrics": "registry",
     "cluster/core/raft": "dialer engine sqlite_log transport wal_tail",
     "cluster/core/server": "caller connection fetching handshake idle_groups membership reads"
-    " request_reply request_tasks server streams write_delays write_queue",
+    " request_reply request_tasks server streams subscribing ticket_streams write_delays"
+    " write_queue",
     "cluster/core/storage": "checkpoint_monitor comparison damaged_peers datadir disk_space"
     " housekeeping indexing large_files repairs stamp storage throttle",
     "cluster/core/system": "blocking file_permissions private_files",

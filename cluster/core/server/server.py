@@ -29,6 +29,7 @@ from cluster.core.server.request_reply import ReplyWaiters
 from cluster.core.server.request_tasks import RequestTasks
 from cluster.core.server.streams import Streams
 from cluster.core.server.subscribing import SubscriptionStarter
+from cluster.core.server.ticket_streams import TicketStreams
 from cluster.core.server.write_delays import WriteDelays
 from tremula.errors import ActionFault, NodeFault, Overloaded, TremulaError, unwrap_single
 from tremula.net.dialer import Session
@@ -79,7 +80,9 @@ class Server:
             start_task=start_task,
         )
         self.dispatcher.waiters["reply.wait"] = self.replies
-        starter = SubscriptionStarter(self.streams, self.callers, start_task)
+        self.ticket_streams = TicketStreams(self.streams, limits)
+        self.streams.on_review = self.ticket_streams.review
+        starter = SubscriptionStarter(self.streams, self.ticket_streams, self.callers, start_task)
         self.dispatcher.waiters["subscribe"] = starter
         # These run first, so that a revoked token gets no more events.
         self.on_metadata: list[Callable[[], None]] = [self._review_rights, self.delays.refresh]

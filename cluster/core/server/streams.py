@@ -25,7 +25,6 @@ import trio
 
 from cluster.core.access.redaction import redact_events
 from cluster.core.config.server_limits import ServerLimits
-from cluster.core.machine.machine import Machine
 from cluster.core.server.caller import Caller
 from cluster.core.server.event_store import check_history
 from cluster.core.server.faults import ContainFault
@@ -69,6 +68,7 @@ class Stream(ABC):
 
     REQUEST: ClassVar[str]  # the name of its row in the request table
     FOLLOWS_LOG: ClassVar[bool] = True
+    HAS_HEARTBEATS: ClassVar[bool] = True  # it repeats its bookmark while it is silent
     __slots__ = ("_streams", "caller", "is_following", "is_silent", "leaderless", "request_id")
 
     def __init__(self, streams: Streams, caller: Caller, request_id: int) -> None:
@@ -86,10 +86,6 @@ class Stream(ABC):
     @abstractmethod
     def send_bookmark(self) -> None:
         """Send a bookmark: the revision up to which the log has been read."""
-
-    def send_heartbeat(self) -> None:
-        """Show the client of a silent stream that the connection still works."""
-        self.send_bookmark()
 
     def begin(self, node: ServedNode) -> None:
         """Send the first response, which says where the stream starts."""
@@ -111,9 +107,6 @@ class Stream(ABC):
 
     def resume(self, scanned_to: int) -> None:  # noqa: B027 - only some ever rest
         """Leave the idle state. No event up to `scanned_to` matched in the meantime."""
-
-    def review(self, machine: Machine, wall_ms: int) -> None:  # noqa: B027 - only some can expire
-        """Wake the stream if it may have to end. This is called every second."""
 
     def wake(self) -> None:
         """Schedule the stream, because there may be something to send."""
@@ -250,7 +243,8 @@ class Streams:
         self.scanned_to = node.machine.revision  # no event up to here matches an idle stream
         self.unchecked_to = 0  # the events from here to `scanned_to` were matched with all streams
         self.events_delivered = 0
-        self.ticket_streams = 0
+        self.on_review: Callable[[], None] = lambda: None  # called every second
+        self._with_heartbeats: dict[Stream, None] = {}
         self._awake: dict[Stream, None] = {}  # the active streams that are not idle
         self.idle_groups = IdleGroups(node)
         self.split_batches = SplitBatches()
@@ -276,6 +270,8 @@ class Streams:
         """Start a stream."""
         stream.caller.streams[stream.request_id] = stream
         self.active[stream] = None
+        if stream.HAS_HEARTBEATS:
+            self._with_heartbeats[stream] = None
         if stream.FOLLOWS_LOG:
             self._subscriptions[stream] = None
         try:
@@ -294,6 +290,7 @@ class Streams:
         """Remove a stream that has ended."""
         self.active.pop(stream, None)
         self._subscriptions.pop(stream, None)
+        self._with_heartbeats.pop(stream, None)
         self._awake.pop(stream, None)
 
     def applied(self) -> None:
@@ -413,24 +410,24 @@ class Streams:
         connection."""
         while True:
             await trio.sleep(self._limits.bookmark_s)
-            for stream in list(self.active):
+            for stream in list(self._with_heartbeats):
                 if stream.is_silent and not stream.caller.is_slow:
-                    stream.send_heartbeat()
+                    stream.send_bookmark()
                 stream.is_silent = True
             self._flush()
 
     async def _review(self) -> None:
-        """End the streams that see no leader at two checks in a row, and review the others."""
+        """End the streams that see no leader at two checks in a row, and call `on_review`."""
+        is_leaderless = False
         while True:
             await trio.sleep(LEADERLESS_S / 2)
-            is_leaderless = self.node.leader is None
-            machine, wall_ms = self.node.machine, self.node.wall_ms()
-            for stream in list(self.active):
-                if is_leaderless and stream.leaderless:
-                    stream.finish(NoLeader())
-                else:
-                    stream.review(machine, wall_ms)
-                stream.leaderless = is_leaderless
+            was_leaderless, is_leaderless = is_leaderless, self.node.leader is None
+            if is_leaderless or was_leaderless:
+                for stream in list(self.active):
+                    if is_leaderless and stream.leaderless:
+                        stream.finish(NoLeader())
+                    stream.leaderless = is_leaderless
+            self.on_review()
             self._flush()
 
 

@@ -16,20 +16,19 @@ from cluster.core.server.event_store import check_history
 from cluster.core.server.node import ServedNode
 from cluster.core.server.reads import catch_up
 from cluster.core.server.streams import Streams, SubscriptionStream
-from cluster.core.server.ticket_streams import TicketAccess, TicketStream
+from cluster.core.server.ticket_streams import TicketAccess, TicketStream, TicketStreams
 from pubsub import log, retention_rules
 from pubsub.subscription import Subscription
 from tremula.errors import (
     Compacted,
     HistoryChanged,
     Malformed,
-    Overloaded,
     Stopping,
 )
 from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
 from tremula.events.topics import Pattern
 from tremula.limits.events import CREDITS_MAX
-from tremula.protocol import INTEGER_MAX, TICKET_STREAMS
+from tremula.protocol import INTEGER_MAX
 from tremula.values.arguments import is_count
 
 EARLIEST: Final = "earliest"
@@ -41,8 +40,15 @@ AFTER: Final = "after"
 class SubscriptionStarter:
     """Serves the request `subscribe`."""
 
-    def __init__(self, streams: Streams, callers: Callers, start_task: Callable[..., None]) -> None:
+    def __init__(
+        self,
+        streams: Streams,
+        tickets: TicketStreams,
+        callers: Callers,
+        start_task: Callable[..., None],
+    ) -> None:
         self._streams = streams
+        self._tickets = tickets
         self._node = streams.node
         self._callers = callers
         self._start_task = start_task
@@ -78,28 +84,24 @@ class SubscriptionStarter:
             else:
                 arguments = [pattern, start, credits, watch, queue, key]
                 access = TicketAccess(self._node, caller, ticket, arguments)
-                self._check_ticket_limit()
+                self._tickets.check_limit()
             matching = Pattern(pattern)
             first, intact_from = _start_of(self._node, start, pattern)
             subscription = Subscription(
                 matching, first, min(credits, CREDITS_MAX), intact_from, key_prefix, queue, key
             )
             caller.detach(request_id)
-            parts = self._streams, caller, request_id, subscription, is_watch
-            self._streams.add(
-                TicketStream(*parts, access) if access else SubscriptionStream(*parts)
-            )
+            parts = caller, request_id, subscription, is_watch
+            if access is None:
+                self._streams.add(SubscriptionStream(self._streams, *parts))
+            else:
+                self._streams.add(TicketStream(self._tickets, *parts, access))
 
         # This node may not have applied a ticket yet, or the revocation of its token.
         if ticket is not None or _is_ahead(self._node, start):
             self._start_task(partial(self._open_when_current, caller, request_id, open_stream))
         else:
             open_stream()
-
-    def _check_ticket_limit(self) -> None:
-        maximum = self._callers.limits.ticket_streams_max
-        if self._streams.ticket_streams >= maximum:
-            raise Overloaded(TICKET_STREAMS, maximum)
 
     async def _open_when_current(
         self, caller: Caller, request_id: int, open_stream: Callable[[], None]

@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -91,7 +92,7 @@ def site(served: tuple[Site, Node]) -> Iterator[Site]:
     """No stream of a test may remain on the node."""
     site, node = served
     yield site
-    until_sync(lambda: node.server is not None and not node.server.streams.ticket_streams)
+    until_sync(lambda: node.server is not None and not node.server.ticket_streams.active)
 
 
 @pytest.mark.slow
@@ -127,6 +128,18 @@ def test_a_shared_connection_lends_no_rights(site: Site) -> None:
         assert site.api("HEAD", "/events/stream?pattern=room&ticket=trt_x").status == 401
         with pytest.raises(InvalidStatus, match="401"):
             connect(f"ws://127.0.0.1:{site.api.port}{STREAM_PATH}?ticket=trt_x")
+
+
+@pytest.mark.slow
+def test_a_quiet_viewer_passes_other_keys(site: Site) -> None:
+    """Its bookmarks advance, although the node sends them only when something has changed."""
+    ticket = site.ticket("quiet", key="42")
+    with closing(HTTPConnection("127.0.0.1", site.api.port, timeout=TIMEOUT_S)) as connection:
+        connection.request("GET", f"{STREAM_PATH}?pattern=room&key=42&heartbeat=1&ticket={ticket}")
+        with connection.getresponse() as response:
+            other = site.admin.publish("room", b"", key="421")
+            positions = (int(line.removeprefix(b"id: ")) for line in response if line.strip())
+            assert any(each >= other for each in islice(positions, TIMEOUT_S))
 
 
 def test_viewers_have_a_limit_of_their_own(site: Site) -> None:

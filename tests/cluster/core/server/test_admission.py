@@ -35,6 +35,7 @@ FREE = {
     "ping", "whoami", "credit", "cancel", "session.open", "session.close", "group.keepalive",
     "idempotency.attach", "call.wait",
     "group.renew", "reply.wait", "reply.forget", "etcd.watches", "etcd.progress", "etcd.status",
+    "ticket.check",
 }  # fmt: skip
 """Requests that need no grant, because they affect only the caller and name nothing else."""
 

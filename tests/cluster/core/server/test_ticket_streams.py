@@ -36,7 +36,7 @@ async def test_a_shared_connection_has_no_rights() -> None:
                 await client.request("subscribe", ["a.b", 1, 1, None, None, None, token])
             allowed = ["a.b", 1, 1, None, None, None, ticket]
             client.dispatcher.send_oneway("subscribe", allowed)
-            await until(lambda: cluster.servers[0].streams.ticket_streams == 1)
+            await until(lambda: len(cluster.servers[0].ticket_streams.active) == 1)
             client.dispatcher.send_oneway("subscribe", allowed)
             await until(
                 lambda: any("ticket_streams_max" in each for each in cluster.servers[0].counts)
