@@ -13,6 +13,7 @@ from hooks import limits as hooks_limits
 from tests.harness.paths import ROOT
 from tremula.limits import events as pubsub_limits
 from tremula.limits import keys as cluster_limits
+from tremula.limits import output as output_limits
 from tremula.limits import workflows as workflow_limits
 
 PAGES = [ROOT / "docs/reference/limits.md", ROOT / "docs/reference/internal-constants.md"]
@@ -39,7 +40,7 @@ def documented() -> dict[str, int]:
 
 
 LIMITS = constants(cluster_limits) | constants(pubsub_limits) | constants(hooks_limits)
-LIMITS |= constants(workflow_limits)
+LIMITS |= constants(workflow_limits) | constants(output_limits)
 DEFINED_ELSEWHERE = (
     "tremula.values.units:DURATION_CHARS_MAX",
     "hooks.schedules.timing:WHEN_CHARS_MAX",
