@@ -28,6 +28,7 @@ class ReaderIndex(Generic[R]):
     """An index of readers by topic pattern, and by key or key prefix."""
 
     def __init__(self) -> None:
+        self.keyed_count = 0  # readers of one key
         self._by_pattern: dict[Pattern, _Readers[R]] = {}
         self._patterns: PatternIndex[_Readers[R]] = PatternIndex()
         self._by_topic: dict[str, list[_Readers[R]]] = {}  # cache for recently seen topics
@@ -43,6 +44,7 @@ class ReaderIndex(Generic[R]):
             self._by_topic.clear()
         if key is not None:
             readers.by_key.setdefault(key, {})[reader] = None
+            self.keyed_count += 1
         else:
             readers.by_prefix.setdefault(key_prefix, {})[reader] = None
             readers.lengths = _lengths(readers)
@@ -54,6 +56,7 @@ class ReaderIndex(Generic[R]):
         readers = self._by_pattern[pattern]
         if key is not None:
             _discard(readers.by_key, key, reader)
+            self.keyed_count -= 1
         elif _discard(readers.by_prefix, key_prefix, reader):
             readers.lengths = _lengths(readers)
         if not (readers.by_prefix or readers.by_key):

@@ -8,10 +8,12 @@ revision that it processed.
 *Credits* are the number of events that the reader will still accept. A *bookmark* reports how far
 the log was read without a match, so that the reader can resume from there.
 
-A reader of one key does not read the events of other keys. At the end of the log, the caller notes
-the revisions that match. If the reader lags, it finds them in the event index.
+A reader of one key does not read the events of other keys. The caller notes the new revisions that
+match, even while the reader lags. So it searches the event index only for a fixed range of older
+ones, and catches up however fast the log grows.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
@@ -22,6 +24,7 @@ from tremula.limits.events import BOOKMARK_REVISIONS, CREDITS_MAX, READ_BYTES_MA
 
 KEY_SCAN_EVENTS_MAX: Final = 256
 """The lag up to which a reader of one key scans the log. That is as fast as a lookup."""
+NOTED_MATCHES_MAX: Final = 256  # revisions that a reader of one key need not search for
 
 
 class EventSource(Protocol):
@@ -56,8 +59,8 @@ class Subscription:
     """One reader's position in the log, and its remaining credits."""
 
     __slots__ = (
-        "_compacted", "_intact_from", "_reported_revision", "credits", "delivered", "key",
-        "key_prefix", "matches", "next_revision", "pattern", "queue",
+        "_compacted", "_intact_from", "_matches", "_reported_revision", "credits", "delivered",
+        "key", "key_prefix", "next_revision", "noted_after", "pattern", "queue",
     )  # fmt: skip
 
     def __init__(
@@ -82,8 +85,8 @@ class Subscription:
         self.queue = queue
         self._intact_from = from_revision if intact_from is None else intact_from
         self.next_revision = from_revision
-        # The caller may list the next matching revisions here, omitting none, for the next pump.
-        self.matches: list[int] | None = None
+        self.noted_after = 2**63  # the caller passes each later match to `note_match`
+        self._matches: list[int] = []
         self.delivered = 0
         self.credits = 0
         self._reported_revision = from_revision - 1  # the last position reported to the reader
@@ -98,25 +101,32 @@ class Subscription:
         """Skip events up to a revision. The caller has checked that none of them match."""
         self.next_revision = max(self.next_revision, up_to_revision + 1)
 
+    def note_match(self, revision: int) -> None:
+        """Record that a new event has this reader's key, and matches its pattern. Hot path."""
+        if len(self._matches) >= NOTED_MATCHES_MAX:
+            self.noted_after = self._matches[-1]
+            self._matches.clear()
+        self._matches.append(revision)
+
     def pump(
         self,
         source: EventSource,
         limit: int,
         bytes_max: int = READ_BYTES_MAX,
         is_published: Callable[[str], bool] | None = None,
-        last_match: int = 2**63,
+        unchecked_to: int = 0,
     ) -> PumpResult:
         """Examine up to `limit` events and return those that match, while credits last.
 
         The limit counts examined events and not matches, so a subscription to a rare topic takes no
         more of the node's time than any other. An unpublished topic is treated as a mismatch: it
-        uses no delivery number and no credit. `last_match` saves work for a reader of one key, if
-        the caller knows that no event after that revision matches.
+        uses no delivery number and no credit. Up to `unchecked_to`, the caller may have failed to
+        note a match.
         """
         first_number = self.delivered + 1
         if self._compacted is not None or self.credits == 0:
             return PumpResult(first_number, [], None, self._compacted, False)
-        found, searched_to, may_have_lost = self._read(source, limit, bytes_max, last_match)
+        found, searched_to, may_have_lost = self._read(source, limit, bytes_max, unchecked_to)
         if may_have_lost:
             start = max(self.next_revision, self._intact_from)
             self._compacted = source.compacted(self.pattern.text, start)
@@ -152,17 +162,20 @@ class Subscription:
         )
 
     def _read(
-        self, source: EventSource, limit: int, bytes_max: int, last_match: int
+        self, source: EventSource, limit: int, bytes_max: int, unchecked_to: int
     ) -> tuple[list[Event], int, bool]:
         """Return the events to examine, the revision up to which an index was searched (or 0), and
         whether retention may have removed a matching event."""
-        first, revisions, self.matches = self.next_revision, self.matches, None
-        if revisions and (found := _read_each(source, revisions[:limit], bytes_max)):
-            return found, 0, False
-        if self.key is not None and last_match - first >= KEY_SCAN_EVENTS_MAX:
-            limit = min(limit, self.credits)
-            found, end = source.read_key(self.pattern, self.key, first, limit, bytes_max)
-            return found, end - 1, True
+        first = self.next_revision
+        if self.key is not None:
+            matches, wanted = self._matches, min(limit, self.credits)
+            del matches[: bisect_left(matches, first)]
+            unnoted = max(self.noted_after, unchecked_to) + 1 - first
+            if unnoted <= 0 and (found := _read_each(source, matches[:wanted], bytes_max)):
+                return found, 0, False
+            if unnoted > KEY_SCAN_EVENTS_MAX:
+                found, end = source.read_key(self.pattern, self.key, first, wanted, bytes_max)
+                return found, end - 1, True
         found = source.read_events(first, limit, bytes_max)
         return found, 0, has_gap(found, first)
 

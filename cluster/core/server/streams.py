@@ -52,7 +52,6 @@ CHECKED_EVENTS_MAX = 4_096
 """How many new events the write path checks for each `CHECKED_STREAMS` subscriptions. Above that,
 it wakes them all."""
 CHECKED_STREAMS: Final = 256
-NOTED_MATCHES_MAX: Final = 256  # revisions that a reader of one key need not search for
 TURN_S_MAX = 0.02
 """How long streams may catch up with a growing log before Raft runs again."""
 
@@ -154,6 +153,7 @@ class SubscriptionStream(Stream):
         self.is_watch = is_watch
         self.grants = caller.authorizer.restricted_grants  # by which events are redacted
         self.matched_to = streams.scanned_to  # `Streams` has found no match after this revision
+        subscription.noted_after = streams.scanned_to
 
     def begin(self, node: ServedNode) -> None:
         wanted = self.subscription
@@ -174,20 +174,14 @@ class SubscriptionStream(Stream):
 
     def resume(self, scanned_to: int) -> None:
         if self.is_following:
-            wanted = self.subscription
-            wanted.skip_to(scanned_to)
-            wanted.matches = None if wanted.key is None else []
+            self.subscription.skip_to(scanned_to)
             self.is_following = False
 
     def note_match(self, revision: int) -> None:
         """Record that a new event matches. Hot path."""
-        self.matched_to, wanted = revision, self.subscription
-        # After unchecked events, the list would not be complete.
-        is_complete = wanted.next_revision > self._streams.unchecked_to
-        if wanted.matches is None or not is_complete or revision < wanted.next_revision:
-            return
-        if len(wanted.matches) < NOTED_MATCHES_MAX:
-            wanted.matches.append(revision)
+        self.matched_to = revision
+        if self.subscription.key is not None:
+            self.subscription.note_match(revision)
 
     def grant(self, credits: int) -> None:
         self.subscription.grant(credits)
@@ -208,8 +202,8 @@ class SubscriptionStream(Stream):
             self.finish(error)
             return False
         is_published = None if self.is_watch else node.machine.is_published
-        last_match = max(self.matched_to, self._streams.unchecked_to)
-        pumped = self.subscription.pump(node, events_max, READ_BYTES_MAX, is_published, last_match)
+        unchecked = self._streams.unchecked_to
+        pumped = self.subscription.pump(node, events_max, READ_BYTES_MAX, is_published, unchecked)
         if pumped.events:
             grants = self.grants
             events = pumped.events if grants is None else redact_events(pumped.events, grants)
@@ -220,7 +214,7 @@ class SubscriptionStream(Stream):
             self.is_silent = False
         if pumped.compacted is not None:
             self.finish(Compacted(pumped.compacted.first_revision))
-        elif self.subscription.next_revision > last_match:
+        elif self.subscription.next_revision > max(self.matched_to, unchecked):
             self.subscription.skip_to(self._streams.scanned_to)
         return pumped.more and self.subscription.next_revision <= node.machine.revision
 
@@ -316,7 +310,7 @@ class Streams:
         newest, seen = self.node.machine.revision, self.scanned_to
         if newest == seen:
             return
-        if not (self._subscriptions and self.idle_count):
+        if not (self._subscriptions and (self.idle_count or self.reader_index.keyed_count)):
             self.unchecked_to = newest
         else:
             events_max = CHECKED_EVENTS_MAX * (1 + len(self._subscriptions) // CHECKED_STREAMS)

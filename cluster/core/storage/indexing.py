@@ -164,7 +164,7 @@ class EventIndex:
         self._is_written_to = False  # entries were applied since the last slice
         self._polled_at = 0.0
         self._polled_traffic = 0
-        self._is_awaited = False  # a call waits for it to catch up
+        self._is_awaited = False  # a call or a reader waits for it to catch up
         self._is_heavy = False  # the traffic at the last poll
         self._changed = trio.Event()
         self._turn = trio.Lock()  # held by `run`, or during a pause
@@ -301,7 +301,7 @@ class EventIndex:
         except apsw.Error as error:
             page = query([])  # this raises again unless the index is at fault
             self.report_error(error)
-        self._is_awaited |= not page.events and page.next_revision is not None
+        self._is_awaited |= len(page.events) < limit and page.next_revision is not None
         return page
 
     def report_error(self, error: apsw.Error) -> None:

@@ -10,7 +10,6 @@ from cluster.core.machine.access import fingerprints, preconditions, tickets
 from cluster.core.machine.access import state as access_state
 from cluster.core.server.admission import Admission
 from cluster.core.server.authorizer import Authorizer
-from cluster.core.server.streams import SubscriptionStream
 from cluster.core.server.ticket_streams import TicketAccess
 from cluster.features.vetoes import operations as veto_operations
 from pubsub.subscription import Subscription
@@ -149,9 +148,9 @@ ACCESS_MUTANTS = [
     Mutant(
         edit(
             "only_the_last_match_is_noted",
-            SubscriptionStream.note_match,
-            "wanted.matches.append(revision)",
-            "wanted.matches = [revision]",
+            Subscription.note_match,
+            "self._matches.append(revision)",
+            "self._matches = [revision]",
         ),
         "viewer of a key got other events",
         pinned=VIEWERS,

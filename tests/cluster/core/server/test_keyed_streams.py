@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -109,3 +110,28 @@ def test_a_late_reader_does_not_read_other_keys(
         assert sum(decoded) < 1_000
         options = ("--key", "42", "--from", str(own[0] + 1), "--count", "1", "--json")
         assert run_at(endpoint, "sub", "t", *options).json["id"].endswith(f"{own[1]}")
+
+
+@pytest.mark.idle_clock
+@pytest.mark.parametrize("are_awake", [False, True])
+async def test_late_readers_search_only_the_events_before_their_start(
+    are_awake: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If each had to search for newer events too, many of them might never catch up."""
+    async with served() as port:
+        client, keys, streams = await port.open(), [*map(str, range(100))], port.server.streams
+        await client.request(1, "publish_batch", batch(*keys), meta=NO_SESSION)
+        for number, key in enumerate(keys, 2):
+            client.send([number, "subscribe", ["t", 1, 1, None, None, key], None])
+        await until(lambda: streams.events_delivered == streams.idle_count == len(keys))
+        if are_awake:
+            monkeypatch.setattr(type(streams), "idle_count", 0)
+        client.send([1_001, "publish_batch", [batch(*keys * 10)], NO_SESSION])
+        await until(lambda: streams.scanned_to == 11 * len(keys))
+        counted = Mock(wraps=port.node.read_events)
+        monkeypatch.setattr(port.node, "read_events", counted)
+        monkeypatch.delattr(type(port.node), "read_key")
+        for number in range(2, len(keys) + 2):
+            client.send([0, "credit", [number, 10], None])
+        await until(lambda: streams.events_delivered == 11 * len(keys))
+        assert sum(call.args[1] > 1 for call in counted.call_args_list) <= len(keys)
