@@ -85,19 +85,25 @@ class Gateway(Actor[Viewers]):
     _tokens = 0
 
     async def run(self) -> None:
-        connect, random = self.world.open_client, self.random
-        async with connect(self.number, random) as admin:
-            opener = None
-            while opener is None:
-                with suppress(TremulaError):
-                    opener = (await admin.tokens.create_ticket(TOPIC, expires="1h"))["ticket"]
-                await trio.sleep(random.random() * 0.1)
-            async with (
-                connect(self.number, random, token=opener, shares_tickets=True) as shared,
-                trio.open_nursery() as nursery,
-            ):
-                for key in KEYS:
-                    nursery.start_soon(self._view_repeatedly, admin, shared, key)
+        """Open a new connection now and then: a clock's jump may let its first ticket expire."""
+        async with self.world.open_client(self.number, self.random) as admin:
+            while not self.workload.stopping:
+                await trio.sleep(self.random.random() * 0.1)
+                with trio.move_on_after(self.random.uniform(2.0, 6.0)):
+                    await self._serve(admin)
+
+    async def _serve(self, admin: Client) -> None:
+        try:
+            opener = (await admin.tokens.create_ticket(TOPIC, expires="1h"))["ticket"]
+        except TremulaError:
+            return
+        connect = self.world.open_client
+        async with (
+            connect(self.number, self.random, token=opener, shares_tickets=True) as shared,
+            trio.open_nursery() as nursery,
+        ):
+            for key in KEYS:
+                nursery.start_soon(self._view_repeatedly, admin, shared, key)
 
     async def _view_repeatedly(self, admin: Client, shared: Client, key: str) -> None:
         while not self.workload.stopping:

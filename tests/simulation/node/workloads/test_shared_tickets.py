@@ -5,7 +5,9 @@ import pytest
 from simulation.node.workloads.events.viewers import Viewers
 from simulation.node.world import World
 
-SEEDS = [pytest.param(n, marks=pytest.mark.full if n else pytest.mark.slow) for n in range(8)]
+SEEDS = [
+    pytest.param(n, marks=pytest.mark.full if n > 1 else pytest.mark.slow) for n in range(1, 9)
+]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
