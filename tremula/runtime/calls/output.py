@@ -103,6 +103,9 @@ class Output:
             with suppress(ClientUnavailable):
                 self._start_sender()
 
+    def flush(self) -> None:
+        """Do nothing, because writes are sent in the background. `print(flush=True)` calls this."""
+
     def _start_sender(self) -> None:
         port = self._open_port()
         send = partial(self._send_in_background, port)

@@ -72,6 +72,18 @@ async def test_a_replayed_step_writes_nothing_and_the_function_may_not_write(end
         assert (transcript.text(), transcript.state) == ("once", "dead")
 
 
+async def test_print_may_flush_the_output(endpoint: str) -> None:
+    """That is how programs usually print tokens."""
+
+    @job("chat", max_attempts=1)
+    def prints(job: JobContext) -> None:
+        print("token", end="", flush=True, file=job.output)
+
+    async with working(endpoint, prints) as client:
+        transcript = await transcript_of(await client.submit(prints))
+        assert (transcript.text(), transcript.state) == ("token", "completed")
+
+
 async def test_other_readers_see_no_output(endpoint: str) -> None:
     """Only a reader that names the topic gets it."""
     async with working(endpoint, answer) as client, client.subscribe(">") as events:
