@@ -89,12 +89,15 @@ class Output:
     def write(self, item: object) -> None:
         """Append text, or any other value as JSON, without waiting. Do not await it.
 
-        If this start does not commit, readers drop all that it has written. Raises LimitExceeded.
+        If this start does not commit, readers drop all that it has written. Raises LimitExceeded,
+        and TypeError for bytes.
         """
         if self._is_closed:
             raise RuntimeError("this start of the job or step has ended, and so has its output")
         if isinstance(item, str):
             self._buffer.add_text(item)
+        elif isinstance(item, bytes | bytearray | memoryview):
+            raise TypeError("output takes text or a JSON value, not bytes: decode them first")
         else:
             encoded = as_json(typed_json.encode_as_own_type(item))
             self._buffer.add_value(zoned_json.without_suffixes(encoded.encode()).decode())

@@ -84,6 +84,17 @@ async def test_print_may_flush_the_output(endpoint: str) -> None:
         assert (transcript.text(), transcript.state) == ("token", "completed")
 
 
+async def test_bytes_are_refused(endpoint: str) -> None:
+    """As JSON they are Base64, which followers would show as the job's text."""
+
+    @job("chat", max_attempts=1)
+    def copies(job: JobContext) -> None:
+        job.output.write(b"from a subprocess")
+
+    async with working(endpoint, copies) as client:
+        await fails(await client.submit(copies), "TypeError: .* decode")
+
+
 async def test_other_readers_see_no_output(endpoint: str) -> None:
     """Only a reader that names the topic gets it."""
     async with working(endpoint, answer) as client, client.subscribe(">") as events:
