@@ -164,3 +164,12 @@ def on_ended(apply: Apply, job_id: int, state: int) -> None:
         apply.connection.execute(statement, (job_id, WHOLE_JOB))
     on_released(apply, job_id)
     emit(apply, job_id, NAMES[state])
+
+
+def on_queue_deleted(apply: Apply, group_id: int) -> None:
+    """Report the unfinished jobs of a queue as cancelled, just before they are deleted."""
+    query = "SELECT id FROM jobs WHERE group_id = ? AND ended_ms IS NULL ORDER BY id"
+    rows: list[Any] = apply.connection.execute(query, (group_id,)).fetchall()
+    for (job_id,) in rows:
+        if job_id in apply.followed_jobs:
+            on_ended(apply, job_id, CANCELLED)

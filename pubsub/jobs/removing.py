@@ -4,7 +4,7 @@ from typing import Any
 
 from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.group_state import conflict_queues, group_tables, leasing_groups
+from pubsub.group_state import conflict_queues, group_tables, job_outputs, leasing_groups
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import COLUMNS, JobRow
 from pubsub.group_state.queue import Queue
@@ -32,6 +32,7 @@ def remove(apply: Apply, queue: Any) -> int | Rejection:
     ).fetchall()
     chosen = tables.deletable(connection, [JobRow(*row) for row in rows], apply.version)
     if jobs <= JOBS_CHANGED_MAX and len(chosen) == len(rows):
+        job_outputs.on_queue_deleted(apply, found.id)
         tables.delete_queue(connection, found.id)
         conflict_queues.remove_group(apply, found.id)
         row = group_tables.load_group(connection, found.name)

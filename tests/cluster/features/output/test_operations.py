@@ -220,6 +220,20 @@ def test_the_rows_are_deleted_with_the_job(job: Writer) -> None:
     assert job.driver.do("job.follow", "q", job.id).code == "unknown_queue"
 
 
+def test_removing_a_queue_ends_the_followers_of_its_unfinished_jobs(job: Writer) -> None:
+    """They drop what a running job has written. A job that has ended gets no second end."""
+    driver = job.driver
+    job.write("text")
+    waiting, ended, _ = (driver.do("job.submit", "q", "flow", b"")[0] for _ in range(3))
+    for job_id in (waiting, ended):
+        driver.do("job.follow", "q", job_id)
+    driver.do("job.cancel", "q", [ended])
+    before = len(job.events())
+    driver.do("queue.remove", "q")
+    expected = [(job.id, "drop"), (job.id, "cancelled"), (waiting, "cancelled")]
+    assert [(each.id, each.type) for each in job.events()[before:]] == expected
+
+
 def test_a_held_upgrade_refuses_output() -> None:
     """A member of the last release could not apply it."""
     assert Writer(Driver(version=15)).write("text") == "unknown_operation"
