@@ -63,6 +63,7 @@ class Caller:
         "authorizer",
         "credentials",
         "draining",
+        "early_credits",
         "expiry",
         "heard_at",
         "is_leaving",
@@ -95,6 +96,7 @@ class Caller:
         self.heard_at = -inf  # when its last request or ping arrived
         self.is_leaving = False  # no new requests are started
         self.streams: dict[int, OpenStream] = {}
+        self.early_credits: dict[int, int] = {}  # by request id, of streams that have not begun
         self.draining = False  # a task waits for the session to send its buffer
         self.pending: dict[int, tuple[float, int]] = {}  # request id -> (deadline, timeout_ms)
         self.pending_bytes = 0  # of mutations, and of large held requests

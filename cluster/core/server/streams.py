@@ -426,9 +426,11 @@ class Streams:
 
 
 def credit(caller: Caller, request_id: int, credits: int) -> None:
-    """`credit`: allow more events. The stream may already have ended."""
+    """`credit`: allow more events. The stream may not have begun, or may already have ended."""
     if (stream := caller.streams.get(request_id)) is not None:
         stream.grant(credits)
+    elif request_id in caller.early_credits:
+        caller.early_credits[request_id] += credits
 
 
 def cancel(caller: Caller, request_id: int) -> None:

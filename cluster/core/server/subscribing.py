@@ -87,8 +87,9 @@ class SubscriptionStarter:
                 self._tickets.check_limit()
             matching = Pattern(pattern)
             first, intact_from = _start_of(self._node, start, pattern)
+            granted = min(credits + caller.early_credits.get(request_id, 0), CREDITS_MAX)
             subscription = Subscription(
-                matching, first, min(credits, CREDITS_MAX), intact_from, key_prefix, queue, key
+                matching, first, granted, intact_from, key_prefix, queue, key
             )
             caller.detach(request_id)
             parts = caller, request_id, subscription, is_watch
@@ -99,6 +100,7 @@ class SubscriptionStarter:
 
         # This node may not have applied a ticket yet, or the revocation of its token.
         if ticket is not None or _is_ahead(self._node, start):
+            caller.early_credits[request_id] = 0
             self._start_task(partial(self._open_when_current, caller, request_id, open_stream))
         else:
             open_stream()
@@ -116,6 +118,7 @@ class SubscriptionStarter:
                     open_stream()
         except Exception as error:
             caller.respond(request_id, self._callers.contain_fault("subscribe", error))
+        caller.early_credits.pop(request_id, None)
         self._callers.flush()
 
 

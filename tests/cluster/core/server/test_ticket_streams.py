@@ -45,3 +45,24 @@ async def test_a_shared_connection_has_no_rights() -> None:
         async with open_client(cluster.endpoints, options=stranger) as client:
             with pytest.raises(Unauthorized):
                 await client.request("ping")
+
+
+async def test_credits_count_before_the_stream_begins() -> None:
+    """A slow reader resumes without credits, and grants them while the node checks its ticket."""
+    async with cluster_of(1) as cluster:
+        token = await token_with(cluster, "topics.read:>")
+        ticket = (await ticket_of(cluster, Credentials(None, token), LATER_MS)).token
+        options = replace(QUICK, token=ticket, shares_tickets=True)
+        async with open_client(cluster.endpoints, options=options) as client:
+            await client.request("ticket.check", [ticket])
+            link, active = client.dispatcher.link, cluster.servers[0].ticket_streams.active
+            assert link is not None
+            link.corked = True  # one write, so that no barrier ends between the requests
+            sink = client.subscribe("a.b")
+            sink.close()
+            request_id = link.open_sink(sink, ["a.b", "latest", 0, None, None, None, ticket])
+            link.grant(request_id, 3)
+            link.grant(request_id, 4)
+            link.flush()
+            await until(lambda: len(active) == 1)
+            assert [stream.subscription.credits for stream in active] == [7]
