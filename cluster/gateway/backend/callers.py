@@ -64,6 +64,8 @@ CAPACITY_WAIT_S: Final = 2.0
 CLEANUP_INTERVAL_S: Final = 30.0
 REFUSAL_CACHE_S: Final = 1.0
 """How long a refusal is cached, because a page sends many requests at once."""
+KNOWN_TICKETS_MAX: Final = 32_768
+"""Tickets of viewers whose hash a gateway remembers after a node has accepted them."""
 _TO_VERIFY: Final = "the gateway's list of tokens to verify"
 _UNKNOWN: Final = "the token is wrong, has expired or was revoked"
 _SHARED: Final = b"shared"  # the key of the shared client
@@ -189,6 +191,7 @@ class Callers:
         self._callers_max = callers_max
         self._tickets_max = tickets_max
         self._callers: OrderedDict[bytes, GatewayCaller] = OrderedDict()  # by the hash of the token
+        self._known_tickets: OrderedDict[bytes, None] = OrderedDict()  # that use the shared client
         self._verifications: dict[bytes, asyncio.Task[None]] = {}
         self._queued: Counter[str] = Counter()  # those verifications, by their queue
         self._turns = defaultdict[str, asyncio.Semaphore](
@@ -203,7 +206,8 @@ class Callers:
         self, token: str, certificate: Certificate = None, *, is_viewer: bool = False
     ) -> bool:
         """Return whether the nodes have accepted this token before."""
-        return _key(token, certificate, is_viewer) in self._callers
+        key = _key(token, certificate, is_viewer)
+        return key in self._callers or key in self._known_tickets
 
     def caller(
         self,
@@ -232,19 +236,31 @@ class Callers:
             shared = self._callers.get(_SHARED) if credentials.is_viewer else None
             if shared is None:
                 await self._verify_once(key, credentials)
-            elif await self._check_ticket(shared, credentials.token):
+            elif await self._check_ticket(shared, key, credentials.token):
                 return shared
         return caller
 
-    async def _check_ticket(self, shared: GatewayCaller, ticket: str) -> bool:
+    async def _check_ticket(self, shared: GatewayCaller, key: bytes, ticket: str) -> bool:
         """Raise Unauthorized for an invalid ticket. Return False if the client is evicted."""
         shared.was_used = True
         try:
             await shared.client.request("ticket.check", [ticket], timeout_ms=VERIFY_TIMEOUT_MS)
-        except TremulaError as error:
+        except Unauthorized:
             if not shared.is_evicted:
-                raise Unauthorized(_UNKNOWN) if isinstance(error, Unauthorized) else error from None
+                self._known_tickets.pop(key, None)
+                raise Unauthorized(_UNKNOWN) from None
+        except TremulaError:
+            if not shared.is_evicted:
+                raise
+        else:
+            self._remember_ticket(key)
         return not shared.is_evicted
+
+    def _remember_ticket(self, key: bytes) -> None:
+        self._known_tickets[key] = None
+        self._known_tickets.move_to_end(key)
+        if len(self._known_tickets) > KNOWN_TICKETS_MAX:
+            self._known_tickets.popitem(last=False)
 
     def release(self, caller: GatewayCaller, *, is_refused: bool) -> None:
         """End a lease. After a refusal, evict the caller so that its token is verified again."""
@@ -327,6 +343,7 @@ class Callers:
                 await self._wait_for_capacity(is_ticket=caller.is_ticket)
         except Unauthorized as error:
             self._close(client)
+            self._known_tickets.pop(key, None)
             refusal = Unauthorized(_UNKNOWN) if token else error
             self._refusals[key] = refusal
             asyncio.get_running_loop().call_later(REFUSAL_CACHE_S, self._refusals.pop, key)

@@ -174,6 +174,23 @@ def test_a_stalled_viewer_holds_no_other(site: Site) -> None:
 
 
 @pytest.mark.slow
+def test_stale_tickets_lock_out_no_verified_one(tmp_path: Path) -> None:
+    """Many browsers may share an address, and the status 429 closes an EventSource for good."""
+    with running_node(tmp_path, "") as at, site_at(at, tmp_path / "data") as site:
+        tickets = [site.ticket("opener"), site.ticket("guest")]
+
+        def status(ticket: str) -> int:
+            return site.api("HEAD", f"/events/stream?pattern=room&ticket={ticket}").status
+
+        assert [*map(status, tickets)] == [200, 200]
+        for ticket in tickets:
+            for _ in range(100):
+                if status("trt_stale") == 429:
+                    break
+            assert status(ticket) == 200
+
+
+@pytest.mark.slow
 async def test_viewers_move_between_connections_and_releases(tmp_path: Path) -> None:
     """A node of 0.8 never serves one viewer with another's ticket, and makes no keyed ticket."""
     released = previous_release(tmp_path / "release")
