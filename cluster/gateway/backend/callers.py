@@ -249,8 +249,8 @@ class Callers:
             if not shared.is_evicted:
                 self._known_tickets.pop(key, None)
                 raise Unauthorized(_UNKNOWN) from None
-        except TremulaError:
-            if not shared.is_evicted:
+        except TremulaError:  # a known ticket may wait for a node, which checks it with its stream
+            if not (shared.is_evicted or key in self._known_tickets):
                 raise
         else:
             self._remember_ticket(key)

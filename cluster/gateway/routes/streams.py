@@ -1,6 +1,7 @@
 """Stream events as server-sent events or as JSON lines.
 
 The status is sent once a node has confirmed the subscription, and the first message is a position.
+Only an EventSource that reconnects during an outage gets the status earlier, as it has a position.
 A reader resumes from any position with `Last-Event-ID` or `?after=`, and misses nothing. A stream
 sends a bookmark every 15 s, so that a reader of rare events stays ahead of retention. A slow reader
 lags: events are read only as fast as its socket accepts them.
@@ -114,9 +115,11 @@ class _EventStream(Response):
         """Wait for the node's confirmation, or raise the error that refuses the stream."""
         service, is_patient = self._call.service, self._is_resumed and not self._is_head
         try:
-            async with asyncio.timeout(None if is_patient else VERIFY_TIMEOUT_MS / 1000):
+            async with asyncio.timeout(VERIFY_TIMEOUT_MS / 1000):
                 await wait_confirmed(events, service)
         except TimeoutError:
+            if is_patient:  # it has a position. Without a status, a proxy would give up with 504.
+                return
             raise Unreachable(service.node_names, "no node has confirmed the stream") from None
         try:
             if not events.is_confirmed and events.error is not None:
@@ -223,7 +226,8 @@ async def messages(
 
 def _bookmark(events: GatewaySubscription) -> Message:
     """The position covers only the events that were taken, so it never precedes one of them."""
-    return "bookmark", events.position, b"%d" % (events.position or 0)
+    position = events.position if events.is_confirmed else events.after
+    return "bookmark", position, b"%d" % (position or 0)
 
 
 def _error(events: GatewaySubscription, error: TremulaError) -> Message:

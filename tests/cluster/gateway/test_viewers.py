@@ -53,10 +53,12 @@ class Site(NamedTuple):
         )
 
     @contextmanager
-    def view(self, ticket: str, query: str = "pattern=room") -> Iterator[Iterator[Any]]:
+    def view(
+        self, ticket: str, query: str = "pattern=room", headers: dict[str, str] | None = None
+    ) -> Iterator[Iterator[Any]]:
         """Open a stream, and yield its events' revisions and the kind of its error."""
         with closing(HTTPConnection("127.0.0.1", self.api.port, timeout=TIMEOUT_S)) as connection:
-            headers = {"Accept": "application/x-ndjson"}
+            headers = {"Accept": "application/x-ndjson", **(headers or {})}
             connection.request("GET", f"{STREAM_PATH}?{query}&ticket={ticket}", None, headers)
             with connection.getresponse() as response:
                 assert response.status == 200, response.read()
@@ -188,6 +190,25 @@ def test_stale_tickets_lock_out_no_verified_one(tmp_path: Path) -> None:
                 if status("trt_stale") == 429:
                     break
             assert status(ticket) == 200
+
+
+@pytest.mark.slow
+async def test_a_viewer_reconnects_during_an_outage(tmp_path: Path) -> None:
+    """An error status, also from a proxy that has waited too long, would close its EventSource."""
+    cluster = RealCluster(tmp_path, ["a"])
+
+    def run() -> None:
+        with site_at(str(cluster.endpoint("a")), cluster.nodes["a"].data_dir) as site:
+            ticket = site.ticket("patient")
+            seen, missed = (site.admin.publish("room", b"") for _ in range(2))
+            with site.view(ticket):
+                trio.from_thread.run(cluster.kill, "a")
+                with site.view(ticket, headers={"Last-Event-ID": str(seen)}) as resumed:
+                    trio.from_thread.run(cluster.start, "a")
+                    assert next(resumed) == missed
+
+    async with cluster:
+        await trio.to_thread.run_sync(run)
 
 
 @pytest.mark.slow
