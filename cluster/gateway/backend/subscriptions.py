@@ -22,12 +22,17 @@ from tremula.errors import (
     Unauthorized,
     from_wire,
 )
+from tremula.events.event import Event
 from tremula.protocol import TICKET_STREAMS
 from tremula.requests import REQUESTS
 
 CREDITS: Final = 64
 """Events that are buffered for one reader. Each may have a megabyte."""
+VIEWER_CREDITS_MIN: Final = 2
+VIEWER_BUFFER_BYTES: Final = 128 * 1024
+"""Thousands of viewers may stall, so each gets only the credits for this much of its events."""
 MOVE_BACKOFF_S: Final = (0.2, 1.0)  # the range of the delay before a viewer tries again
+_SIZE: Final = Event._fields.index("size_bytes")
 
 
 class BeyondLog(HistoryChanged):
@@ -140,7 +145,15 @@ class ViewerSubscription(GatewaySubscription):
         self._ticket = ticket
         self._callers = callers
         self._move: asyncio.Task[None] | None = None  # holds the lease of the client it moved to
-        super().__init__(caller, selection, after, credits)
+        super().__init__(caller, selection, after, min(credits, VIEWER_CREDITS_MIN))
+
+    def take_events(self, first_number: int, events: list[Any]) -> None:
+        """Buffer events, and expect the next ones to be as large. Hot path."""
+        super().take_events(first_number, events)
+        fitting = VIEWER_BUFFER_BYTES // max(1, *(fields[_SIZE] for fields in events))
+        credits = max(VIEWER_CREDITS_MIN, min(fitting, CREDITS))
+        self._credits_used += credits - self._credits  # if negative, it withholds that many
+        self._credits = credits
 
     def close(self) -> None:
         """Close the subscription, and release a client that it has moved to."""

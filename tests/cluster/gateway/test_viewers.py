@@ -176,6 +176,20 @@ def test_a_stalled_viewer_holds_no_other(site: Site) -> None:
 
 
 @pytest.mark.slow
+def test_a_viewer_of_large_events_has_few_credits(site: Site, served: tuple[Site, Node]) -> None:
+    """Thousands of stalled viewers would otherwise fill the gateway's memory."""
+    server = served[1].server
+    assert server is not None
+    with site.view(site.ticket("sizes", "sizes"), "pattern=sizes") as events:
+        (stream,) = server.ticket_streams.active
+        for size, expected in ((1, range(32, 65)), (70_000, range(1, 3)), (1, range(32, 65))):
+            for _ in range(70):
+                revision = site.admin.publish("sizes", b"x" * size)
+                assert next(events) == revision
+            until_sync(lambda wanted=expected: stream.subscription.credits in wanted)
+
+
+@pytest.mark.slow
 def test_stale_tickets_lock_out_no_verified_one(tmp_path: Path) -> None:
     """Many browsers may share an address, and the status 429 closes an EventSource for good."""
     with running_node(tmp_path, "") as at, site_at(at, tmp_path / "data") as site:
