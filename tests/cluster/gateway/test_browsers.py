@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,12 +18,10 @@ from tests.cluster.gateway.http_client import Api
 from tests.cluster.gateway.ui.browser import Page
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import gateway_process
-from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
 from tremula.client import ClientOptions
 from tremula.client.blocking import Client, open_client
 
-GUIDE = ROOT / "docs/guides/http.md"
 JWT = f'[jwt]\nissuer = "{ISSUER}"\nkeys = "idp.pem"\nalgorithm = "ES256"\n'
 
 
@@ -179,7 +176,7 @@ def test_origins_are_normalized(entry: str, origin: str | None) -> None:
 
 @pytest.mark.slow
 def test_event_source_in_a_browser(site: Site, browser: Page) -> None:
-    """From another origin, the guide's code reads on across tickets without a gap."""
+    """From another origin, a plain EventSource reads on across tickets without a gap."""
     api, token = f"http://127.0.0.1:{site.api.port}{PREFIX}", site.token("page", "topics.read:live")
     browser.open(f"http://localhost:{site.api.port}/livez")
     browser.wait_for("ok")
@@ -187,7 +184,7 @@ def test_event_source_in_a_browser(site: Site, browser: Page) -> None:
     fetch = f"fetch('{api}/whoami', {json.dumps({'headers': headers})})"
     assert browser.evaluate(f"{fetch}.then((response) => response.status)") == 200
 
-    example = re.findall(r"```js\n(.*?)```", GUIDE.read_text(), re.DOTALL)[0]
+    example = Path(__file__).with_name("event_source.js").read_text()
     example = example.replace("{ pattern }", "{ pattern, lifetime_ms: lifetimes.shift() }")
     browser.evaluate(f"var seen = [], lifetimes = [500]; {example.replace('2000', '0')}")
     browser.evaluate(f"follow('{api}', '{token}', 'live', (event) => seen.push(event.revision))")
