@@ -51,6 +51,6 @@ async def find_run(conversation: UUID) -> AsyncioJobHandle[Any]:
     try:
         return await client.find_run(WORKFLOW, str(conversation))
     except Rejected as refusal:
-        if refusal.code != "unknown_job":
+        if refusal.code not in ("unknown_job", "unknown_queue"):
             raise
         raise HTTPException(404, "there is no such conversation") from refusal

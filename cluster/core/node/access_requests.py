@@ -11,12 +11,8 @@ from cluster.core.access import token_listing
 from cluster.core.machine.access import quota_table, secrets
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.grants import parse
-from cluster.core.machine.access.tickets import (
-    KEYS_SINCE,
-    TICKET_MS_DEFAULT,
-    TICKET_MS_MAX,
-    keys_problem,
-)
+from cluster.core.machine.access.secrets import TICKET_MS_DEFAULT, TICKET_MS_MAX
+from cluster.core.machine.access.tickets import KEYS_SINCE, keys_problem
 from cluster.core.server.reads import catch_up
 from pubsub.wall_clock import correction_at
 from tremula.errors import Malformed, Rejected

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, Required
 from pydantic import Field
 from typing_extensions import TypedDict
 
-from cluster.core.machine.access.tickets import TICKET_MS_MAX
+from cluster.core.machine.access.secrets import TICKET_MS_MAX
 from cluster.gateway.schemas import Encoding, Payload
 from tremula.jobs.declaration import DECLARED, OLDEST_FIRST, type_of
 from tremula.requests.types import jobs

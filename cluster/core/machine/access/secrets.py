@@ -21,6 +21,8 @@ PREFIX: Final = "trm_"
 TICKET_PREFIX: Final = "trt_"
 """A stream ticket has the same form with this prefix."""
 PREFIXES: Final = (PREFIX, TICKET_PREFIX)
+TICKET_MS_DEFAULT: Final = 600_000
+TICKET_MS_MAX: Final = 3_600_000
 ID_BYTES: Final = 8
 SECRET_BYTES: Final = 32
 _DIGITS: Final = digits + ascii_uppercase + ascii_lowercase

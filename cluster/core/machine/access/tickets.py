@@ -24,8 +24,6 @@ from tremula.requests import Kind, Request
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
-TICKET_MS_DEFAULT: Final = 600_000
-TICKET_MS_MAX: Final = 3_600_000
 TICKETS_MAX: Final = 10_000  # valid tickets of one principal; apply depends on this
 TICKETS_PURGED_MAX: Final = 64  # expired tickets that a new one deletes; apply depends on this
 KEYS_SINCE: Final = 16  # entry version
