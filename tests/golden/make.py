@@ -480,11 +480,13 @@ async def make_suspicion(client: Client) -> None:
 
 
 async def make_retention(client: Client) -> None:
-    """Format 16: let a job outlast its queue's `keep`, which charges it to the budget."""
+    """Format 16: let a followed job outlast its queue's `keep`, which charges it to the budget."""
     await client.request("job.set_budget", [2**20])
     function = {"name": "archive", "options": {"keep_ms": 86_400_000}}
     await client.request("job.define", ["overlapping", "idle", [function]])
-    await (await client.submit("overlapping", "archive")).cancel()
+    job = await client.submit("overlapping", "archive")
+    await client.request("job.follow", ["overlapping", job.id])
+    await job.cancel()
 
 
 async def make_requests(client: Client) -> None:
@@ -564,7 +566,7 @@ async def make_access(client: Client) -> str:
 async def make_tokens(client: Client) -> None:
     """Format 8: create tokens in every state, and a certificate with its own grants."""
     await client.tokens.set_certificate_role("reader")  # format 10
-    await client.tokens.create_ticket("orders.>")  # format 10
+    await client.tokens.create_ticket("orders.>", key="42")  # format 10, and 16 for the key
     await client.tokens.revoke_certificate("stolen", "ab" * 32)  # format 10
     await client.tokens.create("ci", ["observe"], roles=["deploys"], quota_bytes=1_000)
     await client.tokens.rotate("ci", overlap="30d")

@@ -51,7 +51,7 @@ CLUSTER_IDS = {
     "format-13": "cd7e801615c8104e76a1c218221392ef",
     "format-14": "ccfb34f638d8ceda573b90f93fa018e6",
     "format-15": "9ba39ae852cca329abd173e0813d777f",
-    "format-16": "50e26374bb9088ed3abc220ea6d2e715",
+    "format-16": "32520f9a3b1abd4100fc832306b4504e",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -134,7 +134,8 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
 def check_hazard_and_conflict_queue(machine: Machine) -> None:
     """Format 15 has a hazard of a queue, and a job that has lost on a key that it writes.
 
-    Format 16 adds a job that was taken from a silent worker, and one that is kept for longer.
+    Format 16 adds a job that was taken from a silent worker, one that is followed and kept for
+    longer, and a ticket with a key.
     """
     assert machine.connection.execute("SELECT subject FROM hazards").get == "queue:mail"
     assert machine.connection.execute("SELECT count(*) FROM conflict_queues").get == 1
@@ -142,6 +143,8 @@ def check_hazard_and_conflict_queue(machine: Machine) -> None:
         assert machine.connection.execute("SELECT member FROM job_suspicions").get == "silent"
         assert machine.connection.execute("SELECT count(*) FROM job_retention").get == 1
         assert job_retention.load_budget(machine.connection).bytes_max == 2**20
+        assert machine.connection.execute("SELECT end_revision > 0 FROM job_outputs").get == 1
+        assert machine.connection.execute("SELECT key FROM access_ticket_keys").get == "42"
 
 
 def check_chain_and_older_job(machine: Machine, events: list[Event]) -> None:
