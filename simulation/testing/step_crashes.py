@@ -30,15 +30,15 @@ def crashing_steps() -> Iterator[None]:
     """Crash once before each step's result is recorded, and again before the next step."""
     repeated: set[tuple[int, int, str]] = set()
 
-    async def crashing_record(call: StepCall, request: str, *args: Any) -> ReplayEntry:
+    async def crashing_record(call: StepCall, request: str, *args: Any, **more: Any) -> ReplayEntry:
         if request != "workflow.step":
-            return await JournaledCall.record(call, request, *args)
+            return await JournaledCall.record(call, request, *args, **more)
         _, name, _, _, _, error, _ = args
         step = call.attempt.job_id, call.journal.begun.restarts, name
         if error is None and step not in repeated:
             repeated.add(step)
             raise call.attempt.stop(Crashed(f'before "{name}" was recorded'))
-        await JournaledCall.record(call, request, *args)
+        await JournaledCall.record(call, request, *args, **more)
         raise call.attempt.stop(Crashed(f'after "{name}" was recorded'))
 
     with patch.object(StepCall, "record", crashing_record):
