@@ -17,23 +17,27 @@ VERSION_2 = {"version": 2, "pattern": "shop.*"}
 WITHIN_GRACE_S = 4  # on the simulator's clock; `member_ttl` is 10 s
 
 
-async def store_slowly(request: AttemptRequest, delivery: Delivery) -> Outcome:
-    await trio.sleep(0.5)  # sleep: a slow handler, on the simulator's clock
-    return Succeeded((put(f"shop/{delivery.revision}", b""),))
-
-
 @pytest.mark.slow
 @simulated(nodes=3)
 async def test_workers_share_the_events_and_repeat_nothing_when_they_leave(teams: Teams) -> None:
     """One drains, and the node of another stops while a veto rule checks its last effects."""
     token = await teams.token("shop", *SHOP)
     await teams.admin.vetoes.set("any", "true", keys="shop/")
-    workers = [await teams.start(token, PACK, handle=store_slowly, node=each) for each in "aab"]
+    is_stopping = trio.Event()
+
+    async def store(request: AttemptRequest, delivery: Delivery) -> Outcome:
+        await is_stopping.wait()
+        # A node sends a worker with longer attempts to another node, and these do not reconnect.
+        await trio.sleep(0.1)  # sleep: on the simulator's clock
+        return Succeeded((put(f"shop/{delivery.revision}", b""),))
+
+    workers = [await teams.start(token, PACK, handle=store, node=each) for each in "aab"]
     revisions = [await teams.order(str(number % 16)) for number in range(64)]
     await teams.eventually(lambda: all(each.revisions for each in workers))
     (row,) = await (await teams.connect(token, "c")).hooks.list()
     assert (row["owner"], len(row["workers"]), row["nodes"]) == ("token:shop", 3, ["a", "b"])
     teams.cluster.stop("b")
+    is_stopping.set()
     await teams.drain(workers[0])
     assert {await teams.outcome(each) for each in revisions} == {"done"}
     assert sorted(each for worker in workers for each in worker.revisions) == revisions
