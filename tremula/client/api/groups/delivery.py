@@ -16,7 +16,6 @@ from tremula.client.api.requesting import delay_in_ms, in_ms
 from tremula.client.api.results import Event
 from tremula.client.connection.call import HAS_WRITTEN
 from tremula.errors import DefiniteError, LimitExceeded, Malformed, RetryRefused, TremulaError
-from tremula.groups.cursor import Verdict
 from tremula.lazy_imports import trio
 from tremula.limits.events import (
     EFFECT_OPERATIONS_MAX,
@@ -28,7 +27,8 @@ from tremula.limits.events import (
 from tremula.values.encoding import shorten
 from tremula.values.units import Duration
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # most programs consume nothing
+    from tremula.groups.cursor import Verdict
     from tremula.groups.failures import Failure
 
 EFFECTS_BYTES_MAX: Final = 1024 * 1024
@@ -171,6 +171,8 @@ class Delivery:
 
     async def dead_letter(self, error: str) -> None:
         """Move the event to the group's dead letters. It is not delivered again."""
+        from tremula.groups.cursor import Verdict
+
         verdict = Verdict(attempts=self.attempt, error=_error_text(error))
         waiter = Waiter()
         self.holder.settle(self, verdict, waiter)
@@ -206,6 +208,8 @@ def verdict_of(given: Iterable[Effect]) -> Verdict | None:
         raise LimitExceeded("effect_operations_max", len(operations), EFFECT_OPERATIONS_MAX)
     if size > EFFECTS_BYTES_MAX:
         raise LimitExceeded("effects_bytes_max", size, EFFECTS_BYTES_MAX)
+    from tremula.groups.cursor import Verdict
+
     return Verdict(operations, size)
 
 
