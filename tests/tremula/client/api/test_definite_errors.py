@@ -55,6 +55,10 @@ REVIEWED = {
         "leases/lease:__aenter__",
     ),
     "the write changes no data": ("etcd/leases:keep_alive", "etcd/maintenance:defragment"),
+    "the write only makes a job report its state": (
+        "jobs/following:create_ticket",
+        "jobs/following:follow",
+    ),
     "it runs in the background": (
         "groups/partitioned:run",
         "jobs/heartbeats:run",
