@@ -44,6 +44,7 @@ async def test_real_arguments_and_results_have_the_declared_types(tmp_path: Path
         examples = await session.fill(has_rules=True)
         (hook,) = examples["webhook.show"]
         examples["hooks.trigger"] = ["unused.a", "text", "k"]
+        examples["ticket.check"] = [(await session.request("ticket.create", "a"))["ticket"]]
         await session.request("publish", "unused.a", "k", b"{}")
         await until(lambda: session.request("webhook.deliveries", hook))
         for row in sorted(ROWS, key=lambda row: row.name.endswith((".remove", ".delete"))):
