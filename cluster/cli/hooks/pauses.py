@@ -9,14 +9,10 @@ from cluster.cli.console.output import Output
 from cluster.cli.console.times import show_time
 
 
-def describe_pause(pause: Mapping[str, Any]) -> str:
-    """Return the end, the nodes and the cause of a pause."""
-    nodes = ", ".join(pause["nodes"])
-    return f"until {show_time(pause['until_ms'])} on {nodes}: {pause['message']}"
-
-
 def note_pause(out: Output, noun: str, name: str, details: Mapping[str, Any]) -> None:
     """Warn of a pause in the details of a `hook` or a `webhook`, if there is one."""
     if (pause := details.get("pause")) and details["enabled"]:
+        until, nodes = show_time(pause["until_ms"]), ", ".join(pause["nodes"])
+        summary = f"{name} is paused until {until} on {nodes}: {pause['message']}"
         remedy = f"to end that now, run `cluster {noun} disable {name}` and then `enable`"
-        out.note(f"{name} is paused {describe_pause(pause)}\n  {remedy}", style="yellow")
+        out.note(f"{summary}\n  {remedy}", style="yellow")

@@ -84,8 +84,12 @@ async def _story(
         int | None, typer.Option(min=1, help="Show only the events and jobs before this revision.")
     ] = None,
     limit: MaxResults = 20,
+    with_jobs: Annotated[
+        bool, typer.Option("--jobs", help="Also give a pipe the runs and jobs.")
+    ] = False,
 ) -> None:
     """Show a key's newest events and calls, what hooks did with each, its timers, runs and jobs."""
+    with_jobs |= cli.out.is_interactive or cli.out.as_json
     async with cli.client() as client:
         story = await client.hooks.story(key, before=before, limit=limit)
         for items, cursor in (("entries", "before"), ("jobs", "jobs_before")):
@@ -94,9 +98,11 @@ async def _story(
                 older = await client.hooks.story(key, before=story[cursor], limit=missing)
                 story[items] += older.get(items, [])  # nodes of release 0.8 list no jobs
                 story[cursor] = older.get(cursor)
-    cli.out.show(story, lambda: _show_story(cli, story))
+    cli.out.show(story, lambda: _show_story(cli, story, with_jobs=with_jobs))
     if "jobs" not in story:
         cli.out.note("this node is older than 0.9, and does not search runs and jobs")
+    elif story["jobs"] and not with_jobs:
+        cli.out.note(f"add --jobs for the runs and jobs, such as {_job_title(story['jobs'][0])}")
     elif story["jobs_before"] is not None:
         cli.out.note(f"for older runs and jobs, add --before {story['jobs_before']}")
     if story["before"] is not None:
@@ -105,7 +111,7 @@ async def _story(
         cli.out.note("the log has no events with this key that you may read")
 
 
-def _show_story(cli: Cli, story: Row) -> None:
+def _show_story(cli: Cli, story: Row, *, with_jobs: bool) -> None:
     lines = []
     for entry in reversed(story["entries"]):
         author = entry["source"] or entry["actor"]
@@ -118,20 +124,25 @@ def _show_story(cli: Cli, story: Row) -> None:
         if entry["more_writes"]:
             lines.append("  there may be more writes")
     lines += (_timer_line(timer, cli.out.is_interactive) for timer in story["timers"])
-    for job in reversed(story.get("jobs", [])):
-        lines += _job_lines(job)
+    if with_jobs:
+        for job in reversed(story.get("jobs", [])):
+            lines += _job_lines(job)
     for line in lines:
         cli.out.line(escape_line(line))
 
 
+def _job_title(job: Row) -> str:
+    name = f"{job['name']}/{job['run_id']}" if job["run_id"] else f"{job['name']} {job['id']}"
+    return f"{job['kind']} {name}"
+
+
 def _job_lines(job: Row) -> Iterator[str]:
     is_run = job["kind"] == "run"
-    name = f"{job['name']}/{job['run_id']}" if job["run_id"] else f"{job['name']} {job['id']}"
     state = "waiting" if job["is_waiting"] else job["state"]
     if job["ended_ms"] is None:
-        yield f"{job['kind']} {name}: {state}, submitted at {show_time(job['submitted_ms'])}"
+        yield f"{_job_title(job)}: {state}, submitted at {show_time(job['submitted_ms'])}"
     else:
-        yield f"{job['kind']} {name}: {state} at {show_time(job['ended_ms'])}"
+        yield f"{_job_title(job)}: {state} at {show_time(job['ended_ms'])}"
     yield from _tag_lines(job["tags"])
     matched = ", ".join(_MATCHED.get(each, each) for each in job["matched"])
     command = f"cluster {'workflow' if is_run else 'job'} show {job['queue']} {job['id']}"

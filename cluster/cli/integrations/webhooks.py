@@ -22,7 +22,7 @@ from cluster.cli.framework.paging import After, Limit, Search, note_next_page
 from cluster.cli.framework.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.framework.session import Cli, Reason, Wide
 from cluster.cli.framework.start_position import ResumeAt, parse_start
-from cluster.cli.hooks.pauses import describe_pause, note_pause
+from cluster.cli.hooks.pauses import note_pause
 from hooks.configuration.stored_webhook_settings import content_keys
 from tremula.client import Client
 from tremula.client.api.admin.webhook_changes import TABLES
@@ -163,13 +163,12 @@ async def _show(cli: Cli, webhook: Webhook) -> None:
         ("created", show_time(found["created_ms"])),
         ("by", found["actor"]),
     ]
-    if found["enabled"] and (pause := found.get("pause")):
-        details.append(("paused", describe_pause(pause)))
     if found.get("abandoned"):
         details.append(("retention", "does not wait for it until it is enabled"))
     if gap := found.get("gap"):
         details.append(("gap", _describe_gap(gap)))
     cli.out.show(found, lambda: cli.out.print_fields(details))
+    note_pause(cli.out, "webhook", webhook, found)
 
 
 def _describe_gap(gap: dict[str, int]) -> str:

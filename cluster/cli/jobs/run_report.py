@@ -1,7 +1,8 @@
 """The text of `cluster workflow show`: a run's fields, its entries, and its waterfall.
 
 On a terminal it fits 80 columns, and uneventful entries are folded. A pipe gets every entry, with
-each value whole and on one line. Scripts read that, so it has the waterfall only on request.
+each value whole and on one line. Scripts read that, so it has the waterfall, and the other
+details that `--waterfall` names, only on request.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from tremula.workflows.entries import FAILED
 
 WIDTH: Final = 80
 INDENT: Final = "    "
-_WATERFALL_FIELDS: Final = ("ended", "duration", "kept until", "tags", "ignored")
+_NEEDS_FORCE: Final = "only with --force, because it has cleaned up"
+_WATERFALL_FIELDS: Final = ("ended", "duration", "kept until", "tags", "ignored", "retry")
 
 
 def print_run(out: Output, run: Fields, *, with_waterfall: bool = False) -> None:
@@ -41,6 +43,8 @@ def print_run(out: Output, run: Fields, *, with_waterfall: bool = False) -> None
         text = name.ljust(name_width) + cell(value, whole=not out.is_interactive)
         _print_wrapped(out, text, " " * name_width)
     jobs.note_if_stuck(out, job)
+    if run.get("is_compensated") and not with_waterfall:
+        out.note(f"retry {_NEEDS_FORCE}")
     if job.get("is_trimmed"):
         jobs.print_trimmed(out, "input, steps, result, errors and log of this run")
         return
@@ -87,7 +91,7 @@ def _fields(run: Fields, now_ms: int) -> dict[str, object]:
         "tags": job["tags"],
         "ignored": run.get("ignored_starts") and _ignored_starts(run),
         "status": run["status"] is not None and _format(run["status"]),
-        "retry": run.get("is_compensated") and "only with --force, because it has cleaned up",
+        "retry": run.get("is_compensated") and _NEEDS_FORCE,
         "restarts": run["restarts"],
         "signals": ", ".join(f"{name} ({n} buffered)" for name, n in run["signals"].items()),
         "input": job["payload"],
@@ -101,7 +105,9 @@ def _ignored_starts(run: Fields) -> str:
 
 
 def _without_marks(row: Row) -> Row:
-    return replace(row, state=FAILED if row.state == REFUSED else row.state, marks=())
+    state = FAILED if row.state == REFUSED else row.state
+    entry = row.entry and {**row.entry, "is_after_exception": False}
+    return replace(row, state=state, marks=(), entry=entry)
 
 
 def _print_row(out: Output, row: Row) -> None:

@@ -132,7 +132,7 @@ async def _show(
     ] = CHILDREN_DEFAULT,
     waterfall: Annotated[
         bool,
-        typer.Option("--waterfall", help="Also give a pipe the waterfall, times and tags."),
+        typer.Option("--waterfall", help="Also give a pipe the waterfall, times, tags and cleanup."),
     ] = False,
 ) -> None:
     """Show a run's steps, waits and children, and draw them on one time axis."""

@@ -75,9 +75,9 @@ def test_the_pause_is_shown_until_it_ends(endpoint: str, client: Any, receiver: 
     assert pause["until_ms"] - shown["created_ms"] > HOUR_MS // 2
     handler = client.hooks.info("ep_s")
     assert (handler["state"], handler["pause"]) == ("enabled", pause)
-    assert "has requested a pause" in run_at(endpoint, "webhook", "show", "ep_s").out
+    assert "has requested a pause" in run_at(endpoint, "webhook", "show", "ep_s").err
     for command in (["enable"], ["update", "--set", "timeout=3s"], ["recover", "--since", "1h"]):
         assert "is paused until" in run_at(endpoint, "webhook", *command, "ep_s").err
     assert len(receiver.received) == 1
     moved = run_at(endpoint, "webhook", "update", "ep_s", "--url", f"{receiver.url}/new")
-    assert "paused" not in moved.err + run_at(endpoint, "webhook", "show", "ep_s").out
+    assert "paused" not in moved.err + run_at(endpoint, "webhook", "show", "ep_s").err
