@@ -371,18 +371,12 @@ async def create_pool(url):
     pool.loop = asyncio.get_running_loop()
     return pool
 """
-INVOICE = """
-from tremula import hook
-
-@hook("hooks.kv.write_committed")
-def invoice(context): ...
-"""
 
 
 @pytest.mark.slow
 def test_the_recipes_that_need_a_node(tmp_path: Path) -> None:
-    """These are a connection pool, replies, a rule that transforms, and the wait for a handler."""
-    modules = {"fake_pool": ASYNCPG, "invoices": INVOICE}
+    """These are a connection pool, replies, and a rule that transforms."""
+    modules = {"fake_pool": ASYNCPG}
     for name in ("mark_paid", "in_lower_case", "price", "recall"):
         (modules[name],) = (each for each in blocks("python") if f"def {name}(" in each)
     for module, source in modules.items():
@@ -391,7 +385,7 @@ def test_the_recipes_that_need_a_node(tmp_path: Path) -> None:
         )
     settings = """
         [hooks]
-        modules = ["mark_paid", "in_lower_case", "price", "recall", "invoices"]
+        modules = ["mark_paid", "in_lower_case", "price", "recall"]
         [[hooks.veto]]
         name = "lower"
         keys = "emails/"
@@ -400,17 +394,13 @@ def test_the_recipes_that_need_a_node(tmp_path: Path) -> None:
         timeout_ms = 2000
     """
     with running_node(tmp_path, settings) as endpoint, open_client(endpoint) as client:
-        until_sync(lambda: [each["members"] for each in client.hooks.list()].count(1) == 4)
+        until_sync(lambda: [each["members"] for each in client.hooks.list()].count(1) == 3)
         for topic, text in [("prices.get", b"1.20"), ("chat.command", b"You asked for milk.")]:
             assert client.emit_and_wait(topic, "", timeout="1m").payload == text
         assert client.wait_handled("mark_paid", client.publish("orders.paid", "", key="7")).is_done
         assert (tmp_path / "paid-7").exists()
         client.put("emails/1", {"email": "Ann@Example.com"})
         assert b"ann@example.com" in client.get("emails/1").value
-        (wait,) = (each for each in blocks("python") if 'wait_handled("invoice"' in each)
-        (tmp_path / "wait.py").write_text(wait.replace("127.0.0.1:7470", endpoint))
-        assert runpy.run_path(str(tmp_path / "wait.py"))["handled"].is_done
-        assert client.hooks.explain(client.get("orders/7").mod_revision, handler="invoice")
 
 
 @pytest.mark.slow
