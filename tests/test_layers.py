@@ -33,7 +33,7 @@ IO_MODULES = {
     " request_reply request_tasks server streams subscribing ticket_streams write_delays"
     " write_queue",
     "cluster/core/storage": "checkpoint_monitor comparison damaged_peers datadir disk_space"
-    " housekeeping indexing large_files repairs stamp storage throttle",
+    " housekeeping indexing large_files repairs snapshot_files stamp storage throttle",
     "cluster/core/system": "blocking file_permissions private_files",
     "cluster/features/backup": "archive atomic_file capture download schedule service",
     "cluster/features/erasure": "purge watching",

@@ -33,7 +33,7 @@ from cluster.core.storage import repairs
 from cluster.core.storage.damaged_peers import REPORT_EVERY_S, DamagedPeers, DamageReport
 from cluster.core.storage.datadir import DAMAGED, DataDir
 from cluster.core.storage.disk_space import DiskSpace
-from cluster.core.storage.storage import FileSink
+from cluster.core.storage.snapshot_files import FileSink
 from cluster.core.system.findings import Finding, format_seconds
 from cluster.core.system.logs import NodeLog
 from tremula.runtime.tasks.callables import errors_in

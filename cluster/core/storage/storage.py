@@ -7,7 +7,7 @@
 - Long reads and comparisons with peers get their own connections from `open_reader` and
   `pin_reader`.
 - A lagging peer or a backup gets a verified copy from `take_snapshot`. `receive_snapshot` and
-  `replace_with` replace the file, and with it the `Machine`.
+  `replace_with` replace the file, and with it the `Machine`. snapshot_files.py has the copies.
 
 An entry that overwrites many large values leaves some of the old ones to be copied into the key
 history later. These *deferred* values are written in slices, before the next commit.
@@ -20,10 +20,7 @@ This module only moves whole states, and does not decide what is replicated.
 
 from __future__ import annotations
 
-import errno
-import os
 import threading
-import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
@@ -45,14 +42,13 @@ from cluster.core.machine.results import Applied, OnResults
 from cluster.core.net import descriptors
 from cluster.core.raft.disk_latency import DiskLatency
 from cluster.core.raft.log import LogStore, StorageFailed
-from cluster.core.raft.membership import Membership
 from cluster.core.raft.snapshot import SnapshotSink, SnapshotSource
 from cluster.core.storage.checkpoint_monitor import CheckpointMonitor
 from cluster.core.storage.datadir import DataDir, replace_database
 from cluster.core.storage.divergence import ComparisonVerdict
-from cluster.core.storage.large_files import freed_in_thread, sync_data
+from cluster.core.storage.large_files import freed_in_thread
+from cluster.core.storage.snapshot_files import FileSink, Snapshot, open_verified
 from cluster.core.system.blocking import Blocking, cancellation_check, in_thread
-from cluster.core.system.private_files import open_private
 from pubsub.log import Tail
 from tremula.errors import Overloaded
 
@@ -68,8 +64,6 @@ That slows the writers down, and keeps the write-ahead file bounded."""
 CHECKPOINT_EVERY_FSYNCS = 100
 """A checkpoint delays writes by up to four fsyncs, so on a very slow disk it is less frequent."""
 NO_SPACE_BACKOFF_S = 1.0
-INCOMING_SYNC_BYTES = 8 << 20
-"""A snapshot is synced as it arrives, because one fsync of gigabytes would stall the node."""
 
 
 Hash = Callable[[apsw.Connection, Callable[[int], None]], None]
@@ -484,7 +478,7 @@ class Storage:
             verdict = await self.compare(copy, is_paced)
             if verdict.is_disputed:
                 raise Disputed(verdict.differing)
-            return await self._blocking(_open_verified, path, verdict, on_step)
+            return await self._blocking(open_verified, path, verdict, on_step)
         except CorruptState as damage:
             self.report_damage(damage)
             raise
@@ -511,89 +505,3 @@ class Storage:
         with translate_errors(self._directory.state_path):
             state.checkpoint(self.machine.connection)
             self.machine.connection.close()
-
-
-def _open_verified(path: Path, verdict: ComparisonVerdict, on_step: Callable[[], None]) -> Snapshot:
-    """Check what the hash of a copy does not cover. If a peer agreed, it covers the indexes."""
-
-    def is_interrupted() -> bool:
-        on_step()
-        return False
-
-    with state.connected(path) as copy:
-        copy.set_progress_handler(is_interrupted, 20_000)
-        state.verify_structure(copy, with_indexes=len(verdict.agreeing) < 2)
-    return Snapshot(path, verdict.is_confirmed)
-
-
-class Snapshot:
-    """An open copy of the state, for a peer or a backup."""
-
-    def __init__(self, path: Path, is_confirmed: bool) -> None:
-        self.is_confirmed = is_confirmed
-        with state.connected(path) as copy:
-            self.meta = meta = state.load(copy)
-            self.entry_version = state.entry_version(copy)
-            self._page_bytes = int(copy.pragma("page_size"))
-        self.index, self.term = meta.applied_index, meta.applied_term
-        self.members = Membership.decode(meta.members)
-        self._file = path.open("rb")
-        self.size = os.fstat(self._file.fileno()).st_size
-        weakref.finalize(self, self._file.close)  # a node can fail during the transfer
-
-    def read(self, offset: int, size: int) -> bytes:
-        """Return some bytes of the copy, after verifying the whole pages that contain them.
-
-        Raises OSError, also for a damaged page. A backup or a transfer would not notice that
-        damage, because it computes its digest from these bytes.
-        """
-        skipped = offset % self._page_bytes
-        end = min(offset + size + -(offset + size) % self._page_bytes, self.size)
-        length = max(0, end - offset + skipped)
-        pages = os.pread(self._file.fileno(), length, offset - skipped)
-        if len(pages) < length or (pages and not state.are_pages_intact(pages, self._page_bytes)):
-            raise OSError(errno.EIO, "the copy of the state was damaged on the disk")
-        return pages[skipped : skipped + size]
-
-    def close(self) -> None:
-        if not self._file.closed:
-            with freed_in_thread(self._file.fileno()):
-                self._file.close()
-
-
-class FileSink:
-    """Writes an incoming snapshot to a file."""
-
-    def __init__(self, path: Path, install: Callable[[], None]) -> None:
-        self._path = path
-        self.install = install
-        self._unsynced_bytes = 0
-        with self._writing():
-            self._file = open(path, "wb", opener=open_private)  # noqa: SIM115 - until sealed
-        weakref.finalize(self, self._file.close)  # a node can fail during the transfer
-
-    @contextmanager
-    def _writing(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise StorageFailed(str(self._path), str(error)) from error
-
-    def write(self, data: bytes) -> None:
-        with self._writing():
-            self._file.write(data)
-            self._unsynced_bytes += len(data)
-            if self._unsynced_bytes >= INCOMING_SYNC_BYTES:
-                self._unsynced_bytes = 0
-                sync_data(self._file.fileno())
-
-    def seal(self) -> None:
-        with self._writing():
-            self._file.flush()
-            os.fsync(self._file.fileno())
-            self._file.close()
-
-    def discard(self) -> None:
-        self._file.close()
-        with freed_in_thread(self._path):
-            self._path.unlink(missing_ok=True)

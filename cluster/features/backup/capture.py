@@ -23,7 +23,8 @@ from cluster.core.machine import state
 from cluster.core.machine.corruption import CorruptState
 from cluster.core.node.node import Node
 from cluster.core.raft.log import StorageFailed
-from cluster.core.storage.storage import Disputed, Snapshot
+from cluster.core.storage.snapshot_files import Snapshot
+from cluster.core.storage.storage import Disputed
 from cluster.core.storage.throttle import Stopped, Throttle
 from cluster.features.backup.archive import CHUNK_BYTES, Manifest, new_compressor
 from tremula.errors import Overloaded, Rejected
