@@ -7,11 +7,11 @@ handover (`handovers`).
 
 A partition's *floor* is the revision up to which all of its events are completed. Events that
 finish out of order are stored as *completions* above the floor. `record` has the steps: parse the
-request, check the owner and the limits, apply each event's effects, and store the dead letters and
-the new floors.
+request (`checkpoint_arguments`), check the owner and the limits, apply each event's effects, and
+store the dead letters and the new floors.
 """
 
-from collections.abc import Collection, Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -20,17 +20,21 @@ import apsw
 from pubsub.apply import Apply
 from pubsub.consumer_groups import membership
 from pubsub.consumer_groups.capacity import Capacity, dead_letters_full
+from pubsub.consumer_groups.checkpoint_arguments import (
+    EventEffects,
+    Execution,
+    PartitionProgress,
+    parse_effects,
+    parse_progress,
+)
 from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.consumer_groups.guarded_failures import settle_failure
-from pubsub.consumer_groups.reported_outcomes import Execution, parse_dead_letters, parse_executed
 from pubsub.group_state import contention, handovers, inheritance
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.effect_unit import (
     EFFECTS_REFUSED_PREFIX,
     apply_unit,
     check_cost,
-    is_traced,
-    parse_operations,
 )
 from pubsub.group_state.group_tables import DeadLetter, Group, unknown_group
 from tremula.events.calls import OBSOLETE
@@ -38,59 +42,14 @@ from tremula.events.event import Meta
 from tremula.groups.assignment import Partition
 from tremula.groups.steps import DEAD_LETTER_STEPS, REPORT_STEPS
 from tremula.limits.events import (
-    CHECKPOINT_EFFECTS_MAX,
     COMPLETIONS_MAX,
     DEAD_LETTERS_MAX,
-    EXECUTED_MAX,
     INTEGER_MAX,
-    PARTITIONS_MAX,
-    SKIPPED_MAX,
 )
-from tremula.values.arguments import are_counts, is_count, malformed
+from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 LEAVES_AFTER_SINCE: Final = 15
-_LISTS: Final = (list, tuple)  # faster than a union
-
-
-class _Progress(NamedTuple):
-    """The progress of one partition in a checkpoint."""
-
-    partition: int
-    token: int
-    floor: int
-    done: dict[int, None]
-    release: bool
-    completed_count: int
-    dead_letters: Sequence[DeadLetter] = ()
-    skipped: Sequence[DeadLetter] = ()
-    executed: Sequence[Execution] = ()
-
-    def completes(self, revision: int) -> bool:
-        return revision <= self.floor or revision in self.done
-
-    def without(self, revisions: Collection[int]) -> "_Progress":
-        """Return the progress that remains if some of its events are not completed."""
-        dead_letters = [each for each in self.dead_letters if each.revision not in revisions]
-        handled = len(revisions) - (len(self.dead_letters) - len(dead_letters))
-        return self._replace(
-            floor=min(self.floor, min(revisions) - 1),
-            done={revision: None for revision in self.done if revision not in revisions},
-            completed_count=max(0, self.completed_count - handled),
-            dead_letters=dead_letters,
-            skipped=[each for each in self.skipped if each.revision not in revisions],
-            executed=[each for each in self.executed if each.revision not in revisions],
-        )
-
-
-class _EffectUnit(NamedTuple):
-    """The effects of one event: operations that are applied atomically."""
-
-    partition: int
-    revision: int
-    operations: Any  # from `parse_operations`
-    revisions: tuple[int, ...]  # `revision`, and then the other events of its batch
-    traceparent: str | None = None  # of the attempt
 
 
 class CheckpointOutcome(NamedTuple):
@@ -178,10 +137,10 @@ def record(
     row = tables.load_group(apply.connection, group)
     if row is None:
         return unknown_group(group)
-    progress = _parse_progress(apply, partitions)
+    progress = parse_progress(apply, partitions)
     if isinstance(progress, Rejection):
         return progress
-    units = _parse_effects(apply, effects, progress)
+    units = parse_effects(apply, effects, progress)
     if isinstance(units, Rejection):
         return units
     conflicts = Conflicts.parse(chains, {number: item.done for number, item in progress.items()})
@@ -253,9 +212,9 @@ def _parse_orders(
     apply: Apply,
     row: Group,
     orders: Any,
-    progress: dict[int, _Progress],
+    progress: dict[int, PartitionProgress],
     stored: dict[int, _StoredPartition],
-    units: list[_EffectUnit],
+    units: list[EventEffects],
     conflicts: Conflicts,
 ) -> Capacity | Rejection | None:
     if orders is None:
@@ -275,7 +234,7 @@ def _parse_orders(
 def _settle_failures(
     apply: Apply,
     row: Group,
-    progress: dict[int, _Progress],
+    progress: dict[int, PartitionProgress],
     stored: dict[int, _StoredPartition],
     refused: list[list[Any]],
 ) -> tuple[list[tuple[int, DeadLetter]], list[DeadLetter]]:
@@ -308,9 +267,9 @@ def _refusal(
     apply: Apply,
     row: Group,
     member: Any,
-    progress: dict[int, _Progress],
+    progress: dict[int, PartitionProgress],
     stored: dict[int, _StoredPartition],
-    units: list[_EffectUnit],
+    units: list[EventEffects],
     conflicts: Conflicts,
     capacity: Capacity | None,
 ) -> Rejection | None:
@@ -349,7 +308,11 @@ def _refusal(
 
 
 def _count_completions(
-    connection: apsw.Connection, group: Group, item: _Progress, before: _StoredPartition, floor: int
+    connection: apsw.Connection,
+    group: Group,
+    item: PartitionProgress,
+    before: _StoredPartition,
+    floor: int,
 ) -> int:
     """Count the stored and the new completions of a partition above `floor`."""
     count = len([each for each in item.done.keys() - before.completions if each > floor])
@@ -362,14 +325,14 @@ def _count_completions(
     return count
 
 
-def _advances(item: _Progress, before: _StoredPartition) -> bool:
+def _advances(item: PartitionProgress, before: _StoredPartition) -> bool:
     """Return False for a checkpoint that was applied before, so that it is not counted twice."""
     return item.floor > before.row.floor or not all(map(before.is_completed, item.done))
 
 
 def _apply_effects(
     apply: Apply,
-    units: list[_EffectUnit],
+    units: list[EventEffects],
     stored: dict[int, _StoredPartition],
     conflicts: Conflicts,
     rules: CommitRules | None,
@@ -414,7 +377,9 @@ def _apply_effects(
     return refused
 
 
-def _named_events(progress: dict[int, _Progress], units: list[_EffectUnit]) -> dict[int, set[int]]:
+def _named_events(
+    progress: dict[int, PartitionProgress], units: list[EventEffects]
+) -> dict[int, set[int]]:
     """Return the events for which a checkpoint has an outcome, by partition."""
     named = {number: set(item.done) for number, item in progress.items()}
     for number, item in progress.items():
@@ -460,7 +425,7 @@ def _load(
 def _store_progress(
     connection: apsw.Connection,
     group: Group,
-    progress: dict[int, _Progress],
+    progress: dict[int, PartitionProgress],
     stored: dict[int, _StoredPartition],
 ) -> int:
     """Write floors, completions and releases. Return the group's newest fencing token."""
@@ -489,105 +454,3 @@ def _store_progress(
         connection.executemany("INSERT INTO group_completions VALUES(?, ?, ?)", added)
     tables.store_partitions(connection, group.id, changed)
     return token
-
-
-def _parse_progress(apply: Apply, partitions: Any) -> dict[int, _Progress] | Rejection:
-    """Parse the partitions of a checkpoint, by number."""
-    if not isinstance(partitions, _LISTS) or len(partitions) > PARTITIONS_MAX:
-        return malformed(f"partitions: expected a list of at most {PARTITIONS_MAX} items")
-    progress: dict[int, _Progress] = {}
-    for item in partitions:
-        if not isinstance(item, _LISTS) or not 7 <= len(item) <= 9:
-            return malformed(
-                "a partition is [partition, token, floor, done, release, completed_count, dead]"
-            )
-        number, token, floor, done, release, completed_count, dead, *reports = item
-        if not all(map(is_count, (number, token, floor, completed_count))):
-            return malformed(
-                "partition, token, floor and completed_count must be non-negative integers"
-            )
-        if number in progress:
-            return malformed(f"partition {number} is listed twice")
-        if not isinstance(done, _LISTS) or not are_counts(done):
-            return malformed("done: expected a list of revisions")
-        if type(release) is not bool:
-            return malformed("release: expected true or false")
-        parsed = _Progress(number, token, floor, dict.fromkeys(done), release, completed_count)
-        if dead != [] or reports:
-            extended = _with_outcomes(apply, parsed, dead, *reports)
-            if isinstance(extended, Rejection):
-                return extended
-            parsed = extended
-        progress[number] = parsed
-    if sum(len(item.skipped) for item in progress.values()) > SKIPPED_MAX:
-        return Rejection("limit_exceeded", f"at most {SKIPPED_MAX} skipped events")
-    reported = [each.revision for item in progress.values() for each in item.executed]
-    if len(reported) > EXECUTED_MAX:
-        return Rejection("limit_exceeded", f"at most {EXECUTED_MAX} executed events")
-    if len(dict.fromkeys(reported)) < len(reported):
-        return malformed("executed: an event may be listed only once")
-    return progress
-
-
-def _with_outcomes(
-    apply: Apply, item: _Progress, dead: Any, skipped: Any = (), executed: Any = ()
-) -> _Progress | Rejection:
-    """Add the failed and the reported events to the progress of a partition."""
-    letters = parse_dead_letters(apply, dead)
-    if letters is None:
-        return malformed("dead: expected a list of [revision, attempts, error]")
-    skipped_letters = parse_dead_letters(apply, skipped)
-    if skipped_letters is None:
-        return malformed("skipped: expected a list of [revision, attempts, error]")
-    if len(skipped_letters) > SKIPPED_MAX:
-        return Rejection("limit_exceeded", f"at most {SKIPPED_MAX} skipped events")
-    executions = parse_executed(executed)
-    if isinstance(executions, Rejection):
-        return executions
-    if not all(item.completes(letter.revision) for letter in letters):
-        return malformed("dead: each event must also be completed by the checkpoint")
-    if not all(item.completes(letter.revision) for letter in skipped_letters):
-        return malformed("skipped: each event must also be completed by the checkpoint")
-    skips = {letter.revision for letter in skipped_letters}
-    if len(skips) < len(skipped_letters) or any(each.revision in skips for each in letters):
-        return malformed("skipped: an event may be listed only once in dead and skipped")
-    failed = skips | {letter.revision for letter in letters}
-    if any(each.revision in failed or not item.completes(each.revision) for each in executions):
-        return malformed("executed: each event must be completed, and neither dead nor skipped")
-    return item._replace(dead_letters=letters, skipped=skipped_letters, executed=executions)
-
-
-def _parse_effects(
-    apply: Apply, effects: Any, progress: dict[int, _Progress]
-) -> list[_EffectUnit] | Rejection:
-    """Parse the effects of a checkpoint. Each must belong to an event that it completes."""
-    if not isinstance(effects, _LISTS) or len(effects) > CHECKPOINT_EFFECTS_MAX:
-        return malformed(f"effects: expected a list of at most {CHECKPOINT_EFFECTS_MAX} items")
-    units: list[_EffectUnit] = []
-    seen: dict[int, None] = {}
-    for item in effects:
-        if not isinstance(item, _LISTS) or not (len(item) in (3, 4) or is_traced(apply, item, 5)):
-            return malformed("effects: expected a list of [partition, revision, operations]")
-        number, revision, operations, *optional = item
-        if not is_count(number) or not is_count(revision):
-            return malformed("effects: partition and revision must be non-negative integers")
-        revisions: tuple[int, ...] = (revision,)
-        if optional:
-            others = optional.pop(0)
-            if not isinstance(others, _LISTS) or not are_counts(others):
-                return malformed("effects: expected a list of revisions for the rest of a batch")
-            revisions = (revision, *others)
-        for each in revisions:
-            # An effect without its completion would be applied again by the next owner.
-            if number not in progress or not progress[number].completes(each):
-                return malformed(f"effects: the checkpoint does not complete event {each}")
-            if each in seen:
-                return malformed(f"effects: event {each} is listed twice")
-            seen[each] = None
-        units.append(
-            _EffectUnit(number, revision, parse_operations(operations), revisions, *optional)
-        )
-    failed = [each for item in progress.values() for each in (*item.dead_letters, *item.skipped)]
-    if any(letter.revision in seen for letter in failed):
-        return malformed("effects: a dead or skipped event cannot have effects")
-    return units

@@ -11,7 +11,8 @@ from hooks.execution.transactions.conflicts import Transactions
 from hooks.execution.transactions.uncommitted import Uncommitted
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
-from pubsub.consumer_groups.checkpoint import _apply_effects, _Progress
+from pubsub.consumer_groups.checkpoint import _apply_effects
+from pubsub.consumer_groups.checkpoint_arguments import PartitionProgress
 from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.group_state import conflict_queues, reservations
 from tests.simulation.mutants.mutant import Mutant, edit
@@ -36,7 +37,7 @@ PROGRAM_MUTANTS = [
          "value = incremented(value, written[1])", "pass", "no serial order"),
         ("a_conflict_does_not_cut_its_chain", Conflicts.undo,
          "chain[index:]", "chain[index : index + 1]", "out of order|goes back|is not finished"),
-        ("a_conflict_does_not_lower_the_floor", _Progress.without,
+        ("a_conflict_does_not_lower_the_floor", PartitionProgress.without,
          "min(self.floor, min(revisions) - 1)", "self.floor", "no effect of"),
         ("a_chain_ends_at_a_blind_write", Uncommitted.add,
          "chain.tentative or ", "", "out of order"),
