@@ -130,7 +130,7 @@ class ClusterPort(Keys, Protocol):
 
     @property
     def connection(self) -> apsw.Connection:
-        """The node's applied state, only for reading, through `pubsub.groups` and `pubsub.log`."""
+        """The node's applied state, only for reading with `pubsub.group_reads` and `pubsub.log`."""
 
     @property
     def log(self) -> Log: ...

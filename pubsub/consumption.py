@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.consumer_groups.split_batches import SplitBatch, SplitBatches
 from pubsub.log import read_one
@@ -289,7 +289,7 @@ class Consumption:
         """Adopt the assignment in the applied state, and return the changes."""
         owned = {
             assignment.partition: assignment
-            for assignment in groups.assignments(connection, self.member, self.group)
+            for assignment in group_reads.assignments(connection, self.member, self.group)
         }
         changes: list[AssignmentChange] = []
         for number, held in list(self._owned.items()):
@@ -313,7 +313,9 @@ class Consumption:
         self.paused = any(assignment.paused for assignment in owned.values())
         return changes
 
-    def _start_partition(self, connection: apsw.Connection, assignment: groups.Assignment) -> None:
+    def _start_partition(
+        self, connection: apsw.Connection, assignment: group_reads.Assignment
+    ) -> None:
         """Start reading a partition from its floor."""
         number, floor = assignment.partition, assignment.floor
         self._owned.pop(number, None)
@@ -326,7 +328,7 @@ class Consumption:
             self.next_revision = floor + 1
             self.matched_to = max(self.matched_to, floor)
         self._reported_revision = self.next_revision - 1
-        completed = groups.completions(connection, self.group, number)
+        completed = group_reads.completions(connection, self.group, number)
         self._owned[number] = _PartitionState(assignment.token, floor, completed)
 
 

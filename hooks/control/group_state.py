@@ -20,7 +20,7 @@ from hooks.control.known_handlers import KnownHandler
 from hooks.control.stage import GroupEventState
 from hooks.execution.service import HookService
 from hooks.replicated import key_feeds
-from pubsub import groups, log
+from pubsub import group_reads, log
 from pubsub.group_state.heirs import is_addressed_to
 from pubsub.log import read_one
 from tremula.events.addressing import original_revision, recipient
@@ -128,12 +128,12 @@ def group_states(
     connection = service.port.connection
     found: list[GroupEventState] = []
     for group in own_groups:
-        described = groups.describe(connection, group)
+        described = group_reads.describe(connection, group)
         if described is None:
             continue
         number = partition_of(delivery.order_key, len(described["partitions"]))
         partition = described["partitions"][number]
-        dead_letters = groups.dead_letters(connection, group, delivery.revision - 1, 1)
+        dead_letters = group_reads.dead_letters(connection, group, delivery.revision - 1, 1)
         has_dead_letter = bool(dead_letters) and dead_letters[0]["revision"] == delivery.revision
         # With node scope, each node reports its own failures.
         node = group.partition(NODE_SEPARATOR)[2] or None
@@ -145,7 +145,7 @@ def group_states(
                 revision=revision,
                 owner=partition["owner"],
                 is_completed=bool(
-                    groups.is_completed(connection, group, delivery.order_key, revision)
+                    group_reads.is_completed(connection, group, delivery.order_key, revision)
                 ),
                 is_paused=described["paused"],
                 dead_letter=dead_letters[0] if has_dead_letter else None,

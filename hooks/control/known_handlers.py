@@ -23,7 +23,7 @@ from hooks.replicated import handler_groups, registrations, settings
 from hooks.replicated.registrations import Registration
 from hooks.replicated.worker_hooks import WorkerHook
 from hooks.webhooks import state as webhook_state
-from pubsub import groups
+from pubsub import group_reads
 from tremula.events.topics import compiled, did_you_mean
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.rejection import Rejection
@@ -162,7 +162,7 @@ def _active_definition(
             pass  # registered by a newer release, so use the fallbacks below
     if local is not None:
         return local
-    described = groups.describe(service.port.connection, own_groups[0]) if own_groups else None
+    described = group_reads.describe(service.port.connection, own_groups[0]) if own_groups else None
     return HandlerDefinition(
         name=name,
         pattern=compiled(described["pattern"] if described else ">"),

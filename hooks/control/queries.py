@@ -27,7 +27,7 @@ from hooks.replicated.long_waits import waiting_groups
 from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.failure_state import count_failing
-from pubsub import groups, history
+from pubsub import group_reads, history
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state import event_jobs
 from tremula.events.topics import is_reserved
@@ -85,14 +85,16 @@ def handler_info(service: HookService, name: str, counted: Counted) -> dict[str,
     members: dict[str, None] = {}
     dead_letters: list[dict[str, Any]] = []
     for group in handler.groups_in_use:
-        described = groups.describe(service.port.connection, group)
+        described = group_reads.describe(service.port.connection, group)
         if described is None:
             continue
         extra = {"group": group} if len(handler.groups) > 1 else {}
         if handler.definition.gets_events:
             partitions += [{**extra, **partition} for partition in described["partitions"]]
         members |= dict.fromkeys(member["member"] for member in described["members"])
-        found = groups.dead_letters(service.port.connection, group, limit=DEAD_LETTERS_LISTED_MAX)
+        found = group_reads.dead_letters(
+            service.port.connection, group, limit=DEAD_LETTERS_LISTED_MAX
+        )
         dead_letters += [{**extra, **dead_letter} for dead_letter in found]
     if (queue := job_queue_of(service.port.connection, name)) is not None:
         limit = DEAD_LETTERS_LISTED_MAX
@@ -226,7 +228,7 @@ async def trigger(
 def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[str, Any]:
     definition, registration = handler.definition, handler.registration
     is_elsewhere = handler.is_on_demand and service.lane_of(handler.name) is None
-    describe = partial(groups.describe, service.port.connection, slowest_only=is_elsewhere)
+    describe = partial(group_reads.describe, service.port.connection, slowest_only=is_elsewhere)
     described = list(filter(None, map(describe, handler.groups_in_use)))
     partitions = [partition for group in described for partition in group["partitions"]]
     members = [each["member"] for group in described for each in group["members"]]

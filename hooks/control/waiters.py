@@ -17,7 +17,7 @@ import trio
 
 from hooks.ports import ClusterPort
 from hooks.replicated import registrations
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state import group_tables, inheritance
 
 QUEUES_PER_PAUSE_MS: Final = 8  # a long check is followed by a pause, so that entries share one
@@ -65,7 +65,7 @@ class Waiters:
     def version(self) -> tuple[int, int]:
         """Return a pair that changes whenever handlers, settings, groups or owners change."""
         connection = self._port.connection
-        return registrations.change_count(connection), groups.assignments_version(connection)
+        return registrations.change_count(connection), group_reads.assignments_version(connection)
 
     async def wait(self, group: str, partition: int, revision: int) -> None:
         """Wait until the group is done with the event, or until `version` changes."""
@@ -112,7 +112,7 @@ class Waiters:
         for (group, partition), queue in self._queues.items():
             floor, completed = self._port.revision, list[int]()
             if group != LOG:
-                floor, completed = groups.progress(self._port.connection, group, partition)
+                floor, completed = group_reads.progress(self._port.connection, group, partition)
                 completed += self._folded(group, partition, floor, queue.waiting)
             found += queue.pop_done(floor, completed)
         return found

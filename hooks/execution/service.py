@@ -50,7 +50,7 @@ from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from hooks.routing import Decision, RoutingVerdict
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
-from pubsub import groups
+from pubsub import group_reads
 from tremula.events.topics import Pattern
 from tremula.runtime.api.delivery import Delivery
 
@@ -457,13 +457,13 @@ class HookService:
     def _poll_groups(self) -> None:
         """Put the lanes whose groups have changed on the agenda."""
         connection, lanes = self.port.connection, self._lanes
-        before, version = self._assignments_version, groups.assignments_version(connection)
+        before, version = self._assignments_version, group_reads.assignments_version(connection)
         if version == before:
             return
         self._assignments_version = version
         if self.webhooks.is_enabled and expects_large_fan_out(self.port):
             self.runners[HandlerType.WEBHOOK].prepare()
-        if (changed := groups.changed_between(connection, before, version)) is None:
+        if (changed := group_reads.changed_between(connection, before, version)) is None:
             lanes.mark_stale(lanes.by_name.values())
             self._on_demand.note_changes(None)
             return
@@ -579,7 +579,7 @@ class HookService:
 
     def _on_applied(self) -> None:
         """Wake the service after a log entry is applied. Hot path."""
-        if groups.assignments_version(self.port.connection) != self._assignments_version:
+        if group_reads.assignments_version(self.port.connection) != self._assignments_version:
             self._poll_due_ms = 0  # a woken webhook must not wait
         elif (
             self._needs_poll

@@ -33,7 +33,7 @@ from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.ports import ClusterPort, Spawn
 from hooks.replicated import registrations
 from hooks.templates.store import KEY, MEMBERS, PREFIX, Query, RenderError, Store, TooMuchData, View
-from pubsub import groups, history
+from pubsub import group_reads, history
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.processes.process_tree import describe_status
@@ -180,7 +180,7 @@ class FileRunner(Runner):
 
     def _has_group(self, handler: HandlerDefinition) -> bool:
         group = handler.group_of(self._port.node)
-        return groups.describe(self._port.connection, group) is not None
+        return group_reads.describe(self._port.connection, group) is not None
 
     def _is_enabled(self, handler: HandlerDefinition) -> bool:
         registration = registrations.find(self._port.connection, handler.name)

@@ -37,7 +37,7 @@ import msgpack
 from hooks.limits import KEY_RETRY_FIRST_MS, KEY_RETRY_MS_MAX, KEY_ROUND_KEYS_MAX
 from hooks.replicated import key_feeds
 from hooks.replicated.key_feeds import NOT_RESUMED, RESET_KEY, Feed, HeldKey
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.apply import Apply
 from pubsub.group_state import inheritance
 from pubsub.group_state.group_tables import (
@@ -156,7 +156,7 @@ def hold_unread(apply: Apply, batch: Batch, kept: Collection[int]) -> None:
         for feed, until, floors in readers[change.group]:
             is_ahead = floors[partition_of(key, len(floors))] < revision <= until
             is_needed = is_ahead and not feed.drops(revision, change)
-            if is_needed and not groups.is_completed(connection, feed.group, key, revision):
+            if is_needed and not group_reads.is_completed(connection, feed.group, key, revision):
                 hold(apply, feed, event, _UNREAD)
 
 

@@ -20,7 +20,7 @@ from hooks.configuration import hook_groups
 from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_name, handler_of
 from hooks.configuration.terms import Scope
 from hooks.replicated import key_passes
-from pubsub import groups
+from pubsub import group_reads, groups
 from pubsub.apply import Apply
 from pubsub.consumer_groups import group_control
 from tremula.values.rejection import Rejection
@@ -33,7 +33,7 @@ _WEBHOOK_GROUPS_CHECKED_SINCE: Final = 10  # entry version
 def by_handler(connection: apsw.Connection) -> dict[str, list[str]]:
     """Return the groups of each handler, by handler name, without on-demand webhooks."""
     found: dict[str, list[str]] = {}
-    for group in groups.patterns(connection):
+    for group in group_reads.patterns(connection):
         handler = handler_of(group)
         if handler is not None:
             found.setdefault(handler, []).append(group)
@@ -118,7 +118,7 @@ def release(apply: Apply, own_groups: Iterable[str]) -> None:
 
 def remove_of_node(apply: Apply, node: str) -> None:
     """Remove a node's groups for node-scoped handlers."""
-    for group in groups.patterns(apply.connection):
+    for group in group_reads.patterns(apply.connection):
         if group.startswith(GROUP_PREFIX) and group.partition(NODE_SEPARATOR)[2] == node:
             groups.delete_group(apply, group)
 
@@ -148,7 +148,7 @@ def resume(apply: Apply, group: Any) -> bool | Rejection:
     """`group.resume`: end a pause. A disabled handler's group stays held until it is enabled."""
     handler = handler_of(group) if isinstance(group, str) else None
     if handler is not None and is_disabled(apply.connection, handler):
-        described = groups.describe(apply.connection, group)
+        described = group_reads.describe(apply.connection, group)
         if not (described and described["paused"] and described["held"]):
             detail = f'handler "{handler}" is disabled; enable it instead'
             return Rejection("handler_disabled", detail)

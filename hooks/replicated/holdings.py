@@ -9,11 +9,11 @@ import msgpack
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.replicated import policies
-from pubsub import groups
+from pubsub import group_reads
+from pubsub.group_reads import Assignment
 from pubsub.group_state import group_settings, handovers
 from pubsub.group_state.group_tables import load_group, load_partitions
 from pubsub.group_state.handovers import Declaration, Handover, Status
-from pubsub.groups import Assignment
 from tremula.groups.assignment import Partition
 
 
@@ -40,7 +40,7 @@ def failed_members(connection: apsw.Connection, group: str) -> set[str]:
 
 def load(connection: apsw.Connection, group: str, member: str) -> Holdings:
     """Leave out the partitions in which a member with another policy still holds keys."""
-    owned = groups.assignments(connection, member, group)
+    owned = group_reads.assignments(connection, member, group)
     row = load_group(connection, group)
     if row is None or not (declared := handovers.declarations(connection, row.id)):
         return Holdings(tuple(owned))

@@ -57,7 +57,7 @@ from hooks.replicated.registrations import (
     record_change,
     resident_names,
 )
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.apply import Apply
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state.group_tables import load_group
@@ -329,7 +329,7 @@ def _partitions_problem(apply: Apply, policy: dict[str, Any], own_groups: list[s
     """Refuse another number of partitions, for a handler that has no transitions."""
     for group in own_groups:
         if handler_groups.matches_scope(group, policy["scope"]):
-            described = groups.describe(apply.connection, group)
+            described = group_reads.describe(apply.connection, group)
             count = len(described["partitions"]) if described else policy["partitions"]
             if count != policy["partitions"]:
                 return f'partitions: group "{group}" has {count}, which cannot be changed'

@@ -12,7 +12,7 @@ import apsw
 
 from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR
 from hooks.replicated import registrations
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.apply import Apply
 from pubsub.consumer_groups import sleeping
 from tremula.events.event import SYSTEM_TOPICS
@@ -84,6 +84,6 @@ def _of_groups(connection: apsw.Connection, topic: str) -> list[str]:
     """Return the handler groups whose pattern matches, without their prefix."""
     return [
         name.removeprefix(GROUP_PREFIX)
-        for name, pattern in groups.patterns(connection).items()
+        for name, pattern in group_reads.patterns(connection).items()
         if name.startswith(GROUP_PREFIX) and compiled(pattern).matches(topic)
     ]

@@ -28,7 +28,7 @@ from hooks.ports import ClusterPort
 from hooks.replicated import worker_hooks
 from hooks.routing import Decision, RoutingVerdict
 from hooks.workers.runner import WorkerRunner
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state import handovers
 from tremula.runtime.api.delivery import Delivery
 
@@ -134,7 +134,7 @@ class WorkerService(HookService):
     def may_hold_keys(self) -> bool:
         """Whether it is in a group, or has asked to join one."""
         is_joining = any(lane.is_joining for lane in self.lanes)
-        return is_joining or bool(groups.memberships(self.port.connection, self.member))
+        return is_joining or bool(group_reads.memberships(self.port.connection, self.member))
 
     def _is_running(self) -> bool:
         if self._lanes.handovers.resumption.may_return and any(map(_has_waits, self.works)):

@@ -9,7 +9,7 @@ import trio
 from hooks.configuration.definition import HandlerDefinition, group_name
 from hooks.execution.events.survivors import Survivor, Survivors
 from hooks.ports import ClusterPort
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state.heirs import is_addressed_to
 from pubsub.log import read_one
 from tremula.runtime.api.context import DRY_RUN_TOKEN
@@ -36,7 +36,7 @@ async def sort_survivors(
             survivors.without_key.append(survivor)
         else:
             key = delivery.order_key
-            is_completed = groups.is_completed(port.connection, group, key, survivor.revision)
+            is_completed = group_reads.is_completed(port.connection, group, key, survivor.revision)
             if is_completed or redact(delivery) is not delivery:
                 survivor.discard()
             survivors.add(key, survivor)

@@ -1,4 +1,4 @@
 """Consumer groups: members, partitions and leases, completion, dead letters, replays.
 
-`pubsub/groups.py` is the entry point for other packages.
+`pubsub/groups.py` and `pubsub/group_reads.py` are the entry points for other packages.
 """

@@ -73,7 +73,7 @@ def counts(connection: apsw.Connection, handler: str, queue: str | None) -> JobC
 def dead_letters(
     connection: apsw.Connection, handler: str, queue: str, limit: int
 ) -> list[dict[str, Any]]:
-    """Return a handler's first dead jobs, like `groups.dead_letters` but with their group."""
+    """Return a handler's first dead jobs, like `group_reads.dead_letters` but with their group."""
     rows = connection.execute(
         f"SELECT g.name, revision, partition, attempts, d.wall_ms, error FROM {_JOBS_SQL}"
         " CROSS JOIN dead_letters AS d ON d.group_id = g.id AND revision = j.id"

@@ -184,7 +184,7 @@ def store_token(connection: apsw.Connection, group_id: int, token: int) -> None:
 
 
 def record_change(apply: Apply, *names: str) -> None:
-    """Increase `groups.assignments_version` for each group, so that its watchers reload."""
+    """Increase `group_reads.assignments_version` for each group, so that its watchers reload."""
     connection = apply.connection
     before = int(connection.execute("SELECT changes FROM group_state").get)
     after = before + len(names)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import apsw
 
 from hooks.configuration.definition import handler_of
-from pubsub import groups, log
+from pubsub import group_reads, log
 from pubsub.group_state.group_tables import ASLEEP, WOKEN
 from pubsub.retention_rules import protected_groups
 from simulation.violation import Violation
@@ -76,7 +76,7 @@ class SleeperChecker:
                 check_no_event(connection, name, pattern, after, last)
                 self._asleep[group_id] = _Seen(pattern, token, last)
             elif seen is not None:
-                floor = revision if state == WOKEN else groups.progress(connection, name, 0)[0]
+                floor = revision if state == WOKEN else group_reads.progress(connection, name, 0)[0]
                 check_no_event(connection, name, pattern, seen.revision, floor)
 
 

@@ -35,7 +35,7 @@ from cluster.features.workflows import background as workflows
 from hooks.configuration.definition import HandlerDefinition
 from hooks.control import key_progress
 from hooks.execution.membership.roster import NodeInfo, is_in_scope
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.jobs import queues
 from simulation.faults import ScheduledFault, draw_fault_schedule
 from simulation.node.determinism import Scheduler
@@ -299,7 +299,7 @@ class ScenarioRun(Hosts):
             is_in_scope(handler, NodeInfo(name=name, labels=labels, is_leader=False))
             for name, labels in self.labels.items()
         )
-        group = groups.describe(self._connection(), QUEUE_PREFIX + queue)
+        group = group_reads.describe(self._connection(), QUEUE_PREFIX + queue)
         return group is not None and len(group["members"]) >= wanted
 
     def unhandled(self) -> list[str]:
@@ -362,7 +362,7 @@ class ScenarioRun(Hosts):
         queue = [] if handler.queue is None else [QUEUE_PREFIX + handler.queue]
         for group in [*self._groups(handler), *queue]:
             last = 0
-            while page := groups.dead_letters(self._connection(), group, last):
+            while page := group_reads.dead_letters(self._connection(), group, last):
                 found |= {int(letter["revision"]): str(letter["error"]) for letter in page}
                 last = int(page[-1]["revision"])
         return found
@@ -374,7 +374,7 @@ class ScenarioRun(Hosts):
     def _describe_groups(self, handler: HandlerDefinition) -> list[dict[str, Any]]:
         """Describe those of the handler's groups that exist."""
         connection = self._connection()
-        found = [groups.describe(connection, group) for group in self._groups(handler)]
+        found = [group_reads.describe(connection, group) for group in self._groups(handler)]
         return [group for group in found if group is not None]
 
     def _connection(self) -> apsw.Connection:

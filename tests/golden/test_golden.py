@@ -23,7 +23,7 @@ from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
 from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
-from pubsub import groups, log, retention_rules
+from pubsub import group_reads, log, retention_rules
 from pubsub.consumer_groups import dead_letters
 from pubsub.group_state import deadlines, job_retention
 from pubsub.jobs import listing
@@ -199,13 +199,13 @@ def check_runs(machine: Machine) -> None:
 def check_groups(machine: Machine) -> None:
     """Check groups of both modes, the dead letter, the delayed event and the retention rule."""
     connection = machine.connection
-    workers, readers = (groups.describe(connection, name) for name in ("workers", "readers"))
+    workers, readers = (group_reads.describe(connection, name) for name in ("workers", "readers"))
     assert workers is not None
     assert readers is not None
     assert (workers["mode"], readers["mode"]) == ("competing", "partitioned")
     assert (workers["completed"], workers["dead_held"]) == (1, 1)
     assert workers["competing"]["in_flight"] == 1
-    (letter,) = groups.dead_letters(connection, "workers")
+    (letter,) = group_reads.dead_letters(connection, "workers")
     assert letter["error"] == "too heavy"
     details = dead_letters.show(connection, "workers", letter["revision"])
     assert not isinstance(details, Rejection)
@@ -232,7 +232,7 @@ def check_switches(machine: Machine) -> None:
     connection = machine.connection
     handler = registrations.load(connection)["trials"]
     assert (handler.enabled, handler.disabled_reason) == (False, "for now")
-    group = groups.describe(connection, "hook.trials")
+    group = group_reads.describe(connection, "hook.trials")
     assert group is not None
     assert (group["paused"], group["held"], group["completed"]) == (
         True,
@@ -379,7 +379,7 @@ def check_webhooks(machine: Machine) -> None:
     assert old != new
     assert new_until_ms is None
     assert old_until_ms > webhook.created_ms
-    assert groups.describe(machine.connection, "hook.ep_shop") is not None
+    assert group_reads.describe(machine.connection, "hook.ep_shop") is not None
     attempts = attempt_log.page(machine.connection, "tell", None, 100)
     assert attempts[-1]["attempt"] == 1
     assert "127.0.0.1:1" in attempts[-1]["error"]
@@ -391,7 +391,7 @@ def check_time_and_losses(machine: Machine) -> None:
     assert abs(machine.offset_ms - LATE_S * 1000) < 60_000
     waiting, _ = delayed.page(connection, 0, 10)
     assert {event.topic: event.due_ms for event in waiting}["jobs.named"] == NAMED_MS
-    group = groups.describe(connection, "careless")
+    group = group_reads.describe(connection, "careless")
     assert group is not None
     assert group["lost"] == LOST_EVENTS
 

@@ -31,7 +31,7 @@ from hooks.replicated import (
 from hooks.replicated.trigger import trigger
 from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
-from pubsub import groups, history, log, retention_rules
+from pubsub import group_reads, groups, history, log, retention_rules
 from pubsub.apply import Apply
 from pubsub.consumer_groups import (
     dead_letters,
@@ -159,13 +159,13 @@ class FakeCluster:
 
     def describe_group(self, handler: str) -> dict[str, Any]:
         """Describe the handler's group, adding the lowest floor of its partitions as `floor`."""
-        described = groups.describe(self.connection, f"hook.{handler}")
+        described = group_reads.describe(self.connection, f"hook.{handler}")
         if described is None:
             return {"floor": -1}
         return {**described, "floor": min(p["floor"] for p in described["partitions"])}
 
     def dead_letters(self, handler: str) -> list[dict[str, Any]]:
-        return groups.dead_letters(self.connection, f"hook.{handler}")
+        return group_reads.dead_letters(self.connection, f"hook.{handler}")
 
     def trim(self, up_to_revision: int) -> None:
         """Trim the log as a retention cap does. Each event must have been a separate entry."""

@@ -13,7 +13,7 @@ from cluster.core.node.metrics.groups import GROUPS_SHOWN_MAX, age_s, furthest_b
 from cluster.core.server.backlogs import CountBacklog, OpenIndex, backlog_counter
 from cluster.core.system.findings import Finding, format_seconds
 from hooks.configuration.definition import handler_of
-from pubsub import groups, retention
+from pubsub import group_reads, retention
 from pubsub.consumer_groups import losses, sleeping
 
 STALLED_AFTER_S = 30
@@ -34,12 +34,12 @@ def group_findings(
     for pattern, group in retention.held_back(connection, steady_ms):
         patterns_by_group.setdefault(group, []).append(pattern)
     found: list[Finding] = []
-    resident, awake = [*groups.patterns(connection)], furthest_behind(connection)
+    resident, awake = [*group_reads.patterns(connection)], furthest_behind(connection)
     first = (each[:GROUPS_SHOWN_MAX] for each in ([*patterns_by_group], resident, awake))
     losers = losses.losers(connection, steady_ms - LOSS_REPORTED_MS, GROUPS_SHOWN_MAX)
     with backlog_counter(connection, open_index) as count_backlog:
         for name in dict.fromkeys(chain(*first, losers)):
-            described = groups.describe(connection, name, slowest_only=True)
+            described = group_reads.describe(connection, name, slowest_only=True)
             if described is not None:
                 found += _group_findings(
                     connection, described, patterns_by_group.get(name, []), count_backlog, now_ms

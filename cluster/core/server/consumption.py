@@ -29,7 +29,7 @@ from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size, unknown_group_error
 from cluster.core.server.node import ServedNode
 from cluster.core.server.streams import Stream, Streams
-from pubsub import groups, log
+from pubsub import group_reads, log
 from pubsub.consumer_groups.losses import loss_of
 from pubsub.consumption import Consumption
 from pubsub.group_state.group_tables import load_group
@@ -155,7 +155,7 @@ def describe(context: ReadContext, group: str, connection: apsw.Connection) -> d
 def describe_group(
     connection: apsw.Connection, open_index: OpenIndex, group: str
 ) -> dict[str, Any]:
-    described = groups.describe(connection, group)
+    described = group_reads.describe(connection, group)
     if described is None:
         raise unknown_group_error(connection, group)
     (found,) = with_lag(connection, open_index, [described])
@@ -183,8 +183,8 @@ def list_groups(
 ) -> object:
     """`group.list`: a page of the groups, by name. Reading and encoding a thousand groups takes
     longer than a heartbeat, so both happen in a thread."""
-    names = groups.names(connection, after or "", page_size(limit), search or "")
-    described = [groups.describe(connection, name) for name in names]
+    names = group_reads.names(connection, after or "", page_size(limit), search or "")
+    described = [group_reads.describe(connection, name) for name in names]
     return EncodedList(map(encode, with_lag(connection, context.node.open_index, described)))
 
 
@@ -193,7 +193,7 @@ def _begin(streams: Streams, stream: GroupStream, error: TremulaError | None) ->
     caller, request_id, consumption = stream.caller, stream.request_id, stream.consumption
     if not caller.is_pending(request_id):  # It timed out, or the client has disconnected.
         return
-    described = groups.describe(streams.node.machine.connection, consumption.group)
+    described = group_reads.describe(streams.node.machine.connection, consumption.group)
     if error is None and described is not None and described.get("mode") == COMPETING:
         detail = f'group "{consumption.group}" is competing: its members fetch'
         error = Rejected.of(Rejection("wrong_mode", detail))

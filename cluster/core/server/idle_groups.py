@@ -17,7 +17,7 @@ import trio
 
 from cluster.core.machine import operations
 from cluster.core.server.node import ServedNode
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups import idle_floors
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.pattern_index import PatternIndex
@@ -54,7 +54,7 @@ class IdleGroups:
         machine = self._node.machine
         self.remove(group, wake)
         if not self._by_group:
-            self._version = groups.assignments_version(machine.connection)
+            self._version = group_reads.assignments_version(machine.connection)
         self._by_group.setdefault(group, {})[wake] = None
         if following is not None:
             if not self._following:
@@ -78,9 +78,9 @@ class IdleGroups:
         if not self._by_group:
             return
         machine = self._node.machine
-        before, self._version = self._version, groups.assignments_version(machine.connection)
+        before, self._version = self._version, group_reads.assignments_version(machine.connection)
         if before != self._version:
-            changed = groups.changed_between(machine.connection, before, self._version)
+            changed = group_reads.changed_between(machine.connection, before, self._version)
             self._wake_groups(list(self._by_group) if changed is None else changed)
         if self._following and machine.revision > self._scanned_to:
             self._wake_matching(machine.revision)

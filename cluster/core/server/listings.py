@@ -11,7 +11,7 @@ from cluster.core.machine.access import quota_table
 from cluster.core.machine.access import state as access_state
 from cluster.core.server.context import ReadContext
 from hooks import capture
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups import dead_letters, replays
 from pubsub.publishing import delayed
 from pubsub.retention_rules import listing as list_retention_rules
@@ -33,7 +33,7 @@ def delayed_events(context: ReadContext, after_id: int | None, limit: int | None
 
 def unknown_group_error(connection: apsw.Connection, name: str) -> Rejected:
     """Return the error for a request about a group that does not exist."""
-    hint = did_you_mean(name, groups.names(connection, limit=GROUPS_MAX))
+    hint = did_you_mean(name, group_reads.names(connection, limit=GROUPS_MAX))
     return Rejected("unknown_group", f'there is no consumer group "{name}"{hint}')
 
 

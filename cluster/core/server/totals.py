@@ -10,7 +10,7 @@ from cluster.core.server.backlogs import backlog_counter, events_of
 from cluster.core.server.context import ReadContext
 from hooks.attempts.history import RECENT_S
 from hooks.configuration.definition import GROUP_PREFIX
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups import sleeping
 
 FAILURES_EXAMINED_MAX: Final = 10_000
@@ -23,7 +23,7 @@ def totals(context: ReadContext, connection: apsw.Connection) -> dict[str, int]:
     with backlog_counter(connection, context.node.open_index) as count_backlog:
         lag = sum(
             events_of(connection, count_backlog, name)
-            for name in (*groups.patterns(connection), *sleeping.awake(connection))
+            for name in (*group_reads.patterns(connection), *sleeping.awake(connection))
         )
     dead_letters, failed_events = connection.execute(
         f"SELECT total(dead_held), total(dead) FILTER (WHERE {_OTHER_GROUP}) FROM consumer_groups",

@@ -27,7 +27,7 @@ from hooks.replicated import (
 )
 from hooks.replicated.registration_report import ReportedHandler, parse
 from hooks.replicated.worker_hooks import WorkerHook
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state.group_tables import load_group
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -98,7 +98,9 @@ def withdraw(apply: ApplyContext, member: Any, handlers: Any, revision: Any) -> 
         group = load_group(connection, group_name(name))
         if hook is None or group is None or registration.revision > revision:
             continue
-        if set(groups.members_of(connection, group.name)) <= {member}:  # it may still be leaving
+        if set(group_reads.members_of(connection, group.name)) <= {
+            member
+        }:  # it may still be leaving
             worker_hooks.store(connection, hook._replace(withdrawn_token=group.token))
     return None
 

@@ -41,7 +41,7 @@ from hooks.control.stage import Stage
 from hooks.execution.service import HookService
 from hooks.ports import Unavailable
 from hooks.replicated import registrations
-from pubsub import groups, log
+from pubsub import group_reads, log
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state.call_summaries import CallSummaries
 from tremula.errors import NoLeader, Overloaded, Timeout
@@ -216,7 +216,7 @@ async def _count(node: Node, handlers: set[str] | None) -> control_queries.Count
     now_ms = node.wall_ms()
 
     def count(reader: apsw.Connection) -> dict[str, Counts]:
-        awake = map(handler_of, (*groups.patterns(reader), *sleeping.awake(reader)))
+        awake = map(handler_of, (*group_reads.patterns(reader), *sleeping.awake(reader)))
         names = dict.fromkeys((*filter(None, awake), *registrations.resident_names(reader)))
         timers = TimerStates(node, reader)
         with backlog_counter(reader, node.open_index) as count_backlog:

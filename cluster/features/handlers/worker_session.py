@@ -40,7 +40,7 @@ from hooks.routing import view_warning
 from hooks.workers.runner import WorkerRunner
 from hooks.workers.service import WorkerService
 from hooks.workers.survivors import sort_survivors
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups.membership import members_of
 from pubsub.group_state import handovers, worker_losses
 from pubsub.group_state.group_tables import load_group
@@ -279,7 +279,7 @@ class WorkerSession:
         """Keep a stopping node in the quorum for these attempts: the others may be stopped next."""
         with trio.move_on_at(self._moved_until_ms / 1000):
             for event in self._moved:
-                while groups.is_completed(self.port.connection, *event) is False:  # noqa: ASYNC110
+                while group_reads.is_completed(self.port.connection, *event) is False:  # noqa: ASYNC110
                     await trio.sleep(self._check_ms / 1000)
 
     def _has_quorum_elsewhere(self) -> bool:

@@ -34,7 +34,7 @@ from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import key_feeds, passed_calls
 from hooks.replicated.folds import with_fold
 from hooks.replicated.handled_changes import with_changes
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups import capacity
 from pubsub.consumer_groups.checkpoint import free_dead_letters
 from pubsub.group_state import failed_changes, first_failures, inheritance
@@ -193,7 +193,7 @@ class Checkpoints:
             _partition, own_revision, _effects, *batch = unit
             other_revisions = batch[0] if batch else ()
             for revision in (own_revision, *other_revisions):
-                for dead_letter in groups.dead_letters(
+                for dead_letter in group_reads.dead_letters(
                     self._port.connection, group, revision - 1, 1
                 ):
                     error = str(dead_letter["error"])

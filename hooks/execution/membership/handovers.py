@@ -21,7 +21,7 @@ from hooks.execution.work.handover import held_keys
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated.holdings import declaration_of
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups.handing_over import REPLACED
 from pubsub.group_state.handovers import SINCE, Status, checksum_of, replaces
 from tremula.values.rejection import Rejection
@@ -72,7 +72,7 @@ class Handovers:
         """Return the members among which a worker may have other sessions."""
         if not self.resumption.identity:
             return []
-        return groups.members_of(self._port.connection, lane.placement.group)
+        return group_reads.members_of(self._port.connection, lane.placement.group)
 
     async def _enter(self, lane: Lane, survivors: Survivors) -> Rejection | None:
         inherited: Any = ()

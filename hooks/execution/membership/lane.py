@@ -24,7 +24,7 @@ from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.replicated import folds
 from hooks.replicated.holdings import Holdings
 from hooks.replicated.long_waits import Wait
-from pubsub.groups import Assignment
+from pubsub.group_reads import Assignment
 
 SLOW_NODE: Final = "this node applies writes much later than its peers, and leaves hooks to them"
 RESTARTED: Final = "this node joins when the session from before its restart has expired"

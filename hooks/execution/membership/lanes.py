@@ -44,7 +44,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import holdings, pauses
 from hooks.routing import view_warning
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups.checkpoint import LEAVES_AFTER_SINCE
 from pubsub.consumer_groups.handing_over import REPLACED
 from pubsub.group_state import former_patterns, inheritance, key_rates, worker_losses
@@ -59,7 +59,7 @@ the lane joins again with the current definition."""
 
 def has_member_outside(port: ClusterPort, group: str, nodes: set[str]) -> bool:
     """Return whether a group has a member, named NODE/BOOT_ID, whose node is not in `nodes`."""
-    members = groups.members_of(port.connection, group)
+    members = group_reads.members_of(port.connection, group)
     return any(member.rpartition("/")[0] not in nodes for member in members)
 
 
@@ -197,7 +197,9 @@ class Lanes:
                 self._reader.add(lane.work)
         if feed := self._reader.key_feeds.get(lane.work):
             feed.refresh()
-        return lane.work.assign(lane.owned(owned), partial(groups.completions, connection, group))
+        return lane.work.assign(
+            lane.owned(owned), partial(group_reads.completions, connection, group)
+        )
 
     def recheck_yielding(self) -> None:
         lanes = self.by_name.values()
@@ -222,7 +224,7 @@ class Lanes:
             return False
         session = self._session
         connection, group = self._port.connection, lane.placement.group
-        members = groups.members_of(connection, group)
+        members = group_reads.members_of(connection, group)
         others = members_to_evict(members, session.member, session.predecessor)
         local = {member for member, is_local in others.items() if is_local}
         if not local:
@@ -450,7 +452,7 @@ class Lanes:
         if not self._is_leader or self.is_retired or lane.definition.scope is not Scope.LEADER:
             return None
         session = self._session
-        members = groups.members_of(self._port.connection, lane.placement.group)
+        members = group_reads.members_of(self._port.connection, lane.placement.group)
         rivals = members_to_evict(members, session.member, session.predecessor)
         if not rivals:
             lane.rivals_since_ms = None

@@ -34,7 +34,7 @@ from hooks.replicated import registrations
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import StoredWebhook
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups import sleeping
 from pubsub.consumer_groups.sleeping import SleepStatus
 from pubsub.history import is_paused
@@ -104,7 +104,9 @@ class OnDemandLanes:
         if changed is None:
             changed = [each.name for each in sleeping.runnable(connection)]
             if self._predecessor is not None:
-                self._shared |= dict.fromkeys(groups.memberships(connection, self._predecessor))
+                self._shared |= dict.fromkeys(
+                    group_reads.memberships(connection, self._predecessor)
+                )
                 self._predecessor = None
         self._changed |= dict.fromkeys(changed)
 
@@ -234,7 +236,7 @@ class OnDemandLanes:
     def _joining_nodes(self) -> set[str]:
         """Return the nodes that are in more groups than at the last call."""
         before = self._membership_counts
-        counts = self._membership_counts = groups.membership_counts(self._port.connection)
+        counts = self._membership_counts = group_reads.membership_counts(self._port.connection)
         return {each.rpartition("/")[0] for each in counts if counts[each] > before.get(each, 0)}
 
     def _next_sweep_ms(self, now_ms: int) -> int:
@@ -243,7 +245,9 @@ class OnDemandLanes:
     def _present_nodes(self) -> list[str]:
         """Return the nodes that are expected to join their groups."""
         port = self._port
-        self._absent = {n for n in self._absent if not groups.has_session(port.connection, f"{n}/")}
+        self._absent = {
+            n for n in self._absent if not group_reads.has_session(port.connection, f"{n}/")
+        }
         others = (name for name, _ in port.members() if port.is_connected(name))
         present = [port.node, *(name for name in others if name not in self._absent)]
         slow = port.slow_nodes()

@@ -25,7 +25,7 @@ from hooks.execution.events.partition import Item
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import transitions
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups.membership import EXTENDED_TTLS, session_deadline
 from pubsub.group_state.group_tables import Group, load_group
 from tremula.groups.lease import MemberLease
@@ -139,7 +139,7 @@ class MemberSession:
     async def define(self, definition: HandlerDefinition) -> object:
         """Confirm the group's definition, or update it if the pattern has changed."""
         group = definition.group_of(self._port.node)
-        known = groups.describe(self._port.connection, group)
+        known = group_reads.describe(self._port.connection, group)
         pattern = definition.pattern.text
         version = 0 if known is None else int(known["version"])
         if known is not None and known["pattern"] != pattern:
@@ -241,7 +241,7 @@ class MemberSession:
                 self._extended_to_ms = max(self._extended_to_ms, result)
                 self._renew(sent_ms)
             # A join after the session expired starts a new session that has only that group.
-            current_groups = set(groups.memberships(self._port.connection, self.member))
+            current_groups = set(group_reads.memberships(self._port.connection, self.member))
             current_groups |= self._leaving
             if lost := [group for group in self._groups if group not in current_groups]:
                 self._port.log.warning("hook membership lost", member=self.member, groups=lost)

@@ -25,7 +25,7 @@ from hooks.execution.events.states import ItemState
 from hooks.execution.membership.roster import ActiveConfig
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.routing import RoutingVerdict, decide_topic
-from pubsub import groups
+from pubsub import group_reads
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery
 
@@ -96,7 +96,9 @@ class Predecessors:
         if known is not None:
             return known
         group = definition.group_of(self._node)
-        completed = groups.is_completed(connection, group, delivery.order_key, delivery.revision)
+        completed = group_reads.is_completed(
+            connection, group, delivery.order_key, delivery.revision
+        )
         return not self._will_get(definition, delivery.revision) if completed is None else completed
 
     def _will_get(self, definition: HandlerDefinition, revision: int) -> bool:

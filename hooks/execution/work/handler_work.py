@@ -39,8 +39,8 @@ from hooks.execution.work.buffer import Buffer
 from hooks.execution.work.outcomes import Outcomes
 from hooks.limits import HookLimits
 from hooks.ports import Keys
+from pubsub.group_reads import Assignment
 from pubsub.group_state import inheritance
-from pubsub.groups import Assignment
 from tremula.groups.assignment import partition_of
 from tremula.limits.events import COMPLETIONS_MAX, INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery

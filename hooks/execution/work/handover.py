@@ -13,9 +13,9 @@ from hooks.execution.events.states import KeyState
 from hooks.execution.events.survivors import Survivor
 from hooks.execution.scheduling import suspects
 from hooks.execution.scheduling.scheduler import Scheduler
+from pubsub.group_reads import Assignment
 from pubsub.group_state.handovers import checksum_of
 from pubsub.group_state.inheritance import GroupPosition
-from pubsub.groups import Assignment
 from tremula.limits.events import COMPLETIONS_MAX, INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Postponed

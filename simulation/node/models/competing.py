@@ -15,7 +15,7 @@ from typing import Any
 
 import apsw
 
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups import competing
 from simulation.node.competing import leased_events
 from simulation.node.models import AppliedStep, expect
@@ -69,7 +69,7 @@ class CompetingModel:
             verdict, argument = ("later", 0) if lease.is_returned else ("nack", None)
             self._apply_verdict(revision, verdict, argument, step)
         expect(f"the leased events of {self._group}", leased, sorted(self._leases))
-        letters = groups.dead_letters(connection, self._group)
+        letters = group_reads.dead_letters(connection, self._group)
         dead = sorted(letter["revision"] for letter in letters)
         expect(f"the dead letters of {self._group}", dead, sorted(self._dead))
         self._leases.check_timer(connection)

@@ -9,7 +9,7 @@ from random import Random
 import trio
 
 from cluster.core.node.node import Node
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.jobs import queues
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
@@ -47,7 +47,7 @@ def log_of(node: Node) -> list[Event]:
 def floor_of(node: Node, group: str) -> int:
     """Return the revision up to which a group has completed everything, or -1 if it does not
     exist."""
-    described = groups.describe(node.machine.connection, group)
+    described = group_reads.describe(node.machine.connection, group)
     return min((int(p["floor"]) for p in described["partitions"]), default=0) if described else -1
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from hooks.execution.events.partition import Item
 from hooks.execution.work.handler_work import HandlerWork
-from pubsub.groups import Assignment
+from pubsub.group_reads import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.calls.outcomes import Failed, Succeeded

@@ -14,7 +14,7 @@ from hooks.control.queries import list_handlers
 from hooks.execution.generation import HookEnvironment, problems_by_name
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.registry import Registry
-from pubsub import groups
+from pubsub import group_reads
 from tests.harness.process_state import is_alive
 from tests.harness.waiting import until
 from tests.hooks.execution.runtimes import LIMITS, running
@@ -68,7 +68,7 @@ async def test_both_kinds_of_handlers_see_real_events(tmp_path: Path) -> None:
     assert sorted(keys) == sorted(f"k{number}" for number in range(10))
     events = [json.loads(line) for line in (tmp_path / "events").read_text().splitlines()]
     assert sorted(int(event["sequence"]) for event in events) == list(range(1, 11))
-    assert groups.describe(cluster.connection, "hook.python")["members"] == []  # type: ignore[index]
+    assert group_reads.describe(cluster.connection, "hook.python")["members"] == []  # type: ignore[index]
 
 
 def _samples_without_pattern() -> list[str]:
@@ -213,4 +213,4 @@ async def test_disabled_hooks_do_nothing() -> None:
     }
     async with running(runtime(cluster, table)) as hooks:
         assert hooks.host is None
-    assert groups.names(cluster.connection) == []
+    assert group_reads.names(cluster.connection) == []

@@ -4,7 +4,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pubsub import groups
+from pubsub import group_reads
 from tests.harness.waiting import until
 from tests.hooks.fleet import assert_in_order, returns_immediately, running_fleet, takes_10_ms
 from tremula.events.topics import Pattern
@@ -155,7 +155,7 @@ async def test_nodes_that_start_together_join_different_groups_first(clock: Mock
             fleet.add_handler(name, returns_immediately, partitions=1)
         for node in await fleet.start("a", "b"):
             node.port.response_delay_s = 1
-        await until(lambda: len(groups.names(fleet.cluster.connection)) == len(names))
+        await until(lambda: len(group_reads.names(fleet.cluster.connection)) == len(names))
         joins = sum(name == "group.join" for _, name in fleet.cluster.submitted)
         assert joins < 1.5 * len(names)
 

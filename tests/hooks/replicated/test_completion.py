@@ -8,7 +8,7 @@ import pytest
 
 from cluster.core.machine import operations
 from cluster.core.machine.operations import REGULAR
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state.group_tables import truncate_error
 from tests.harness.entries import Driver
 from tremula.limits.events import EFFECT_HOPS_MAX, ERROR_BYTES_MAX, EXECUTED_MAX, SKIPPED_MAX
@@ -28,7 +28,9 @@ class Handler:
         driver.do("group.define", group, pattern, 1, "earliest", 0)
         driver.do("group.join", group, member, 60_000)
         (assignment,) = [
-            each for each in groups.assignments(driver.connection, member) if each.group == group
+            each
+            for each in group_reads.assignments(driver.connection, member)
+            if each.group == group
         ]
         self.token = assignment.token
 
@@ -54,7 +56,9 @@ class Handler:
 
     def dead_letters(self) -> list[int]:
         """Return the revisions of the handler's dead letters."""
-        return [row["revision"] for row in groups.dead_letters(self.driver.connection, self.group)]
+        return [
+            row["revision"] for row in group_reads.dead_letters(self.driver.connection, self.group)
+        ]
 
 
 def failed(driver: Driver) -> list[tuple[Any, ...]]:
@@ -179,7 +183,7 @@ def test_skipped_event_is_reported_but_not_dead_lettered() -> None:
         ("audit", 1, "hooks.kv.write_committed", "key", 2, error, "a", "skipped")
     ]
     assert handler.dead_letters() == []
-    described = groups.describe(driver.connection, "hook.audit")
+    described = group_reads.describe(driver.connection, "hook.audit")
     assert described is not None
     assert (described["completed"], described["dead"]) == (1, 0)
 

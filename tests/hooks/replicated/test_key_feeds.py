@@ -6,7 +6,7 @@ from cluster.features.handlers.key_rounds import next_due
 from hooks.configuration.handlers import parse_handler
 from hooks.limits import KEY_ROUND_KEYS_MAX
 from hooks.replicated import key_feeds
-from pubsub import groups, history
+from pubsub import group_reads, history
 from tests.harness.entries import Driver
 from tremula.events.ancestry import Ancestor
 from tremula.events.key_changes import KEY_CHANGED
@@ -40,7 +40,7 @@ def test_a_failing_key_of_release_0_6_is_retried_after_the_upgrade() -> None:
 
     def fail_and_retry() -> int:
         revision = [each.revision for each in driver.log() if each.topic == KEY_CHANGED][-1]
-        first, *_ = groups.assignments(driver.connection, "node/1", "hook.h")
+        first, *_ = group_reads.assignments(driver.connection, "node/1", "hook.h")
         row = [first.partition, first.token, revision, [], False, 1, [], [[revision, 1, "no"]]]
         assert driver.do("group.checkpoint", "hook.h", "node/1", [row], []) == []
         driver.connection.execute("UPDATE held_keys SET due_ms = 0")

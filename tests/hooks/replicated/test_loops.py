@@ -7,7 +7,7 @@ import msgpack
 import pytest
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from pubsub import chains, groups, loops
+from pubsub import chains, group_reads, loops
 from tests.harness.entries import Driver
 from tests.hooks.jobs.submissions import submitted
 from tremula.events import sources
@@ -33,7 +33,7 @@ def as_operations(writes: Writes) -> list[Any]:
 
 def by_effects(driver: Driver, name: str, event: Event, writes: Writes) -> list[str]:
     """Return the writes as a handler's effects. Like the next two, return the errors."""
-    (assignment,) = groups.assignments(driver.connection, name)
+    (assignment,) = group_reads.assignments(driver.connection, name)
     row = [0, assignment.token, event.revision, [], False, 1, []]
     unit = [0, event.revision, as_operations(writes)]
     return [each[3] for each in driver.do("group.checkpoint", f"hook.{name}", name, [row], [unit])]

@@ -14,7 +14,7 @@ from hooks.limits import HOOKS_MAX, POLICY_BYTES_MAX, PROBLEM_BYTES_MAX, REASON_
 from hooks.replicated import registrations
 from hooks.replicated.registrations import LoadProblem, Registration
 from hooks.replicated.trigger import matching_handlers
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state import group_settings
 from tests.harness.entries import Driver
 from tests.hooks.replicated.registering import define, policy, register
@@ -44,7 +44,7 @@ def is_protected(driver: Driver, group: str) -> bool:
 
 def is_held(driver: Driver, group: str) -> bool:
     """Return whether delivery to the group is suspended."""
-    described = groups.describe(driver.connection, group)
+    described = group_reads.describe(driver.connection, group)
     assert described is not None
     return bool(described["held"])
 
@@ -290,10 +290,10 @@ def test_disabled_handler_keeps_its_position() -> None:
     refused = driver.do("group.resume", "hook.audit@a")
     assert refused.code == "handler_disabled"
     driver.do("publish", "orders.created", "k", b"")
-    before = groups.describe(driver.connection, "hook.audit@a")
+    before = group_reads.describe(driver.connection, "hook.audit@a")
     assert driver.do("hook.enable", "audit") is True
     assert driver.do("hook.enable", "audit") is False
-    after = groups.describe(driver.connection, "hook.audit@a")
+    after = group_reads.describe(driver.connection, "hook.audit@a")
     assert before is not None
     assert after is not None
     assert before["partitions"] == after["partitions"]
@@ -330,12 +330,12 @@ def test_enabling_can_move_the_handlers_position(start: Any, floor: int) -> None
     driver.do("hook.disable", "audit")
     driver.do("publish", "orders.created", "k", b"")
     assert driver.do("hook.enable", "audit", start) is True
-    described = groups.describe(driver.connection, "hook.audit")
+    described = group_reads.describe(driver.connection, "hook.audit")
     assert described is not None
     assert {row["floor"] for row in described["partitions"]} == {floor}
     token = described["token"]
     assert driver.do("hook.enable", "audit", "earliest") is False
-    again = groups.describe(driver.connection, "hook.audit")
+    again = group_reads.describe(driver.connection, "hook.audit")
     assert again is not None
     assert again["token"] == token
 
@@ -366,7 +366,7 @@ def test_a_removed_handler_can_be_forgotten() -> None:
     register(driver, "a", policy("audit.more"))
     assert driver.do("hook.forget", "audit") is True
     assert sorted(registrations.load(driver.connection)) == ["audit.more"]
-    assert groups.names(driver.connection) == ["hook.audit.more"]
+    assert group_reads.names(driver.connection) == ["hook.audit.more"]
     for name in ("hook.enable", "hook.disable", "hook.forget"):
         assert driver.do(name, "audit").code == "unknown_handler"
     assert register(driver, "a", policy(version=0))[0][1:3] == [0, "registered"]
@@ -384,7 +384,7 @@ def test_removing_a_member_removes_its_registrations() -> None:
     for group in ("hook.shared@b", "hook.shared@c", "hook.own", "readers@c"):
         define(driver, group)
     driver.membership("removed", "c", "c:1", MEMBERS[:2])
-    assert groups.names(driver.connection) == ["hook.own", "hook.shared@b", "readers@c"]
+    assert group_reads.names(driver.connection) == ["hook.own", "hook.shared@b", "readers@c"]
     assert registration_of(driver, "own").removed
     assert registration_of(driver, "shared").nodes == {"b": (True, None)}
     assert hook_events(driver)[-1] == ("removed", "own", "c")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from hooks.configuration.definition import group_name
 from hooks.replicated import handler_groups, registering, registrations
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state import group_settings
 from tests.harness.entries import Driver
 
@@ -146,9 +146,11 @@ def check(driver: Driver, model: Model) -> None:
         }
         assert handler.nodes == reports
     protected = [name for name, _, _ in group_settings.protected_floors(driver.connection)]
-    assert groups.names(driver.connection) == sorted(group_name(*each) for each in model.groups)
+    assert group_reads.names(driver.connection) == sorted(
+        group_name(*each) for each in model.groups
+    )
     for name, node in model.groups:
-        group = groups.describe(driver.connection, group_name(name, node))
+        group = group_reads.describe(driver.connection, group_name(name, node))
         assert group is not None
         assert group["held"] == (name in model.history and model.disabled[name])
         assert not group["paused"]

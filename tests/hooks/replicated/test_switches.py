@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups
+from pubsub import group_reads
 from tests.harness.entries import Driver
 from tests.hooks.replicated.registering import define, policy, register
 from tremula.values.rejection import Rejection
@@ -14,14 +14,14 @@ from tremula.values.rejection import Rejection
 
 def reasons(driver: Driver, group: str = "hook.audit") -> tuple[bool, bool]:
     """Return whether the group is paused and whether it is held."""
-    described = groups.describe(driver.connection, group)
+    described = group_reads.describe(driver.connection, group)
     assert described is not None
     return described["paused"], described["held"]
 
 
 def may_start_attempts(driver: Driver) -> bool:
     """Return whether the member of the handler's group may start attempts."""
-    return not any(own.paused for own in groups.assignments(driver.connection, "a/1"))
+    return not any(own.paused for own in group_reads.assignments(driver.connection, "a/1"))
 
 
 def driver_with_running_handler() -> Driver:
@@ -30,7 +30,7 @@ def driver_with_running_handler() -> Driver:
     register(driver, "a", policy())
     define(driver, "hook.audit")
     driver.do("group.join", "hook.audit", "a/1", 60_000)
-    assert groups.assignments(driver.connection, "a/1")
+    assert group_reads.assignments(driver.connection, "a/1")
     assert may_start_attempts(driver)
     return driver
 

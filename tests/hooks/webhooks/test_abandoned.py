@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hooks.replicated import abandoned
-from pubsub import groups
+from pubsub import group_reads
 from tests.harness.entries import Driver
 from tests.hooks.webhooks.stored_webhook import GROUP, add, arguments, publish
 
@@ -32,7 +32,7 @@ def test_the_gap_is_reported_and_retention_waits_again_once_it_is_enabled() -> N
     gap = {"from_revision": sent[0], "to_revision": sent[2]}
     assert abandoned.describe(driver.connection, "ep_shop") == {"abandoned": True, "gap": gap}
     assert abandoned.with_gaps(driver.connection) == [GROUP]
-    assert (groups.describe(driver.connection, GROUP) or {})["lost"] == 3
+    assert (group_reads.describe(driver.connection, GROUP) or {})["lost"] == 3
     driver.do("hook.enable", "ep_shop")
     assert abandoned.describe(driver.connection, "ep_shop") == {"abandoned": False, "gap": gap}
     publish(driver, "orders.paid")

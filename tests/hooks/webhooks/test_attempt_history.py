@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from hooks.attempts.attempt import Attempt
 from hooks.limits import DELIVERIES_KEPT_MAX
 from hooks.replicated import attempt_log
-from pubsub import groups
+from pubsub import group_reads
 from tests.harness.waiting import until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.webhooks.served_webhook import Receiver, serving
@@ -92,7 +92,7 @@ async def test_a_partition_is_handed_over_after_all_its_rows(
             port.cluster.do("publish", "orders.new", str(number), b"")
         await until(lambda: not receiver.script)
         port.cluster.do("group.join", GROUP, "b/1", 60_000)
-        await until(lambda: groups.assignments(port.connection, "b/1"))
+        await until(lambda: group_reads.assignments(port.connection, "b/1"))
         await until(lambda: len(history(port)) == 200)
 
 

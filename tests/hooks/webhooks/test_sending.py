@@ -24,7 +24,7 @@ from hooks.execution.work.handler_work import HandlerWork
 from hooks.handlers.requirements import missing_requirement
 from hooks.webhooks import signing
 from hooks.webhooks.sending import _retry_after_ms
-from pubsub.groups import Assignment
+from pubsub.group_reads import Assignment
 from tests.harness.paths import ROOT
 from tests.harness.servers.receiver import Responder, responding, running_receiver
 from tests.hooks.handlers.host_attempts import LIMITS

@@ -12,7 +12,7 @@ from cluster.core.machine import operations
 from hooks.configuration.definition import HandlerType
 from hooks.replicated import registrations
 from hooks.webhooks import state as webhook_state
-from pubsub import groups, retention
+from pubsub import group_reads, retention
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state import group_settings
 from tests.harness.entries import Driver
@@ -29,13 +29,13 @@ def is_awake(driver: Driver) -> bool:
 
 
 def floor(driver: Driver) -> int:
-    return groups.progress(driver.connection, GROUP, 0)[0]
+    return group_reads.progress(driver.connection, GROUP, 0)[0]
 
 
 def checkpoint_all(driver: Driver) -> Any:
     """Join the group and complete everything. Return the checkpoint's rows."""
     driver.do("group.join", GROUP, "a/1", 10_000)
-    owned = groups.assignments(driver.connection, "a/1")
+    owned = group_reads.assignments(driver.connection, "a/1")
     rows = [
         [each.partition, each.token, driver.machine.revision, [], False, 0, []] for each in owned
     ]

@@ -5,7 +5,7 @@ from trio.testing import MockClock
 
 from hooks.configuration.definition import HandlerType
 from hooks.execution.service import HookService
-from pubsub import groups
+from pubsub import group_reads
 from tests.hooks.fake_cluster import FakePort
 from tests.hooks.webhooks.served_webhook import MachineCluster, Receiver
 from tests.hooks.webhooks.stored_webhook import GROUP, arguments
@@ -22,7 +22,7 @@ async def test_another_node_serves_it_also_after_a_sleep(autojump_clock: MockClo
         for _ in range(events):
             published.append(cluster.do("publish", "orders.new", None, b""))
             await trio.sleep(0.5)
-        (member,) = groups.members_of(cluster.connection, GROUP)
+        (member,) = group_reads.members_of(cluster.connection, GROUP)
         return member.partition("/")[0]
 
     async with trio.open_nursery() as nursery:
@@ -35,7 +35,7 @@ async def test_another_node_serves_it_also_after_a_sleep(autojump_clock: MockClo
         cluster.slow_nodes.add(home)
         assert await member_after(4) != home
         await trio.sleep(20)
-        assert not groups.members_of(cluster.connection, GROUP)
+        assert not group_reads.members_of(cluster.connection, GROUP)
         assert await member_after(1) != home
         nursery.cancel_scope.cancel()
     assert receiver.revisions == published

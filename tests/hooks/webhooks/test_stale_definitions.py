@@ -7,7 +7,7 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
-from pubsub import groups
+from pubsub import group_reads
 from tests.harness.entries import Driver
 from tests.harness.waiting import until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
@@ -22,7 +22,7 @@ def test_a_late_node_does_not_recreate_the_group_of_a_deleted_webhook() -> None:
     driver.do("webhook.delete", "ep_shop")
     late = ("group.define", GROUP, "orders.>", 1, "latest", 1)
     assert driver.do(*late).code == "unknown_webhook"
-    assert groups.names(driver.connection) == []
+    assert group_reads.names(driver.connection) == []
     assert add(driver, partitions=1, pattern="refunds.>") == 1
     assert driver.do(*late).code == "definition_conflict"
 

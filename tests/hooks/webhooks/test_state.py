@@ -18,7 +18,7 @@ from hooks.replicated import attempt_log, registrations
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import UNVERIFIED
 from hooks.webhooks.stored_handlers import build_handler
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state import group_settings
 from tests.harness.entries import Driver
 from tests.hooks.webhooks.stored_webhook import CONTENTS, SECRET, URL, add, arguments
@@ -42,7 +42,7 @@ def test_new_webhook_misses_no_later_event() -> None:
     driver.do("publish", "orders.old", None, b"")
     assert add(driver) == 1
     following = driver.do("publish", "orders.new", None, b"")
-    described = groups.describe(driver.connection, "hook.ep_shop")
+    described = group_reads.describe(driver.connection, "hook.ep_shop")
     assert described is not None
     floors = {partition["floor"] for partition in described["partitions"]}
     assert len(floors) == 1
@@ -123,7 +123,7 @@ def test_a_deleted_webhook_does_not_come_back() -> None:
     assert driver.do("webhook.delete", "ep_shop") is True
     assert reported(driver, "b") == []
     assert registrations.load(driver.connection) == {}
-    assert groups.names(driver.connection) == []
+    assert group_reads.names(driver.connection) == []
     assert isinstance(driver.do("webhook.delete", "ep_shop"), Rejection)
 
 
@@ -186,7 +186,7 @@ def test_webhook_cannot_replace_a_file_handler() -> None:
 def checkpoint_row(driver: Driver) -> list[Any]:
     """Join the webhook's group, and return the first fields of a checkpoint row."""
     driver.do("group.join", "hook.ep_shop", "a/1", 10_000)
-    owned = groups.assignments(driver.connection, "a/1")[0]
+    owned = group_reads.assignments(driver.connection, "a/1")[0]
     return [owned.partition, owned.token, owned.floor, [], False, 0, [], [], []]
 
 

@@ -2,18 +2,18 @@
 
 from typing import Any
 
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups import checkpoint
-from pubsub.groups import Assignment
+from pubsub.group_reads import Assignment
 from tests.pubsub.small_machine import SmallMachine
 
 
 def owned(machine: SmallMachine, member: str) -> list[Assignment]:
-    return groups.assignments(machine.connection, member)
+    return group_reads.assignments(machine.connection, member)
 
 
 def partitions(machine: SmallMachine, group: str = "g") -> list[dict[str, Any]]:
-    description = groups.describe(machine.connection, group)
+    description = group_reads.describe(machine.connection, group)
     assert description is not None
     found: list[dict[str, Any]] = description["partitions"]
     return found

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups
+from pubsub import group_reads, groups
 from pubsub.consumer_groups import checkpoint, membership
 from pubsub.group_state import inheritance
 from tests.pubsub.small_machine import SmallMachine
@@ -42,14 +42,14 @@ def save(machine: SmallMachine, progress: Any, effects: Any = (), member: Any = 
 
 
 def state(machine: SmallMachine) -> tuple[int, list[int]]:
-    description = groups.describe(machine.connection, "g")
+    description = group_reads.describe(machine.connection, "g")
     assert description is not None
     floor: int = description["partitions"][0]["floor"]
-    return floor, groups.completions(machine.connection, "g", 0)
+    return floor, group_reads.completions(machine.connection, "g", 0)
 
 
 def counters(machine: SmallMachine) -> tuple[int, int, int]:
-    description = groups.describe(machine.connection, "g")
+    description = group_reads.describe(machine.connection, "g")
     assert description is not None
     return description["completed"], description["dead"], description["dead_held"]
 
@@ -160,7 +160,7 @@ def test_rejected_effects_roll_back_and_dead_letter(machine: SmallMachine) -> No
     assert machine.revision == 6
     assert state(machine) == (3, [])
     assert counters(machine) == (1, 2, 2)
-    assert groups.dead_letters(machine.connection, "g")[0] == {
+    assert group_reads.dead_letters(machine.connection, "g")[0] == {
         "revision": 1,
         "partition": 0,
         "attempts": 1,
@@ -207,11 +207,11 @@ def test_dead_letters_are_kept_and_counted(machine: SmallMachine) -> None:
 
     assert save(machine, item(1, [3], completed=1, dead=[[3, 5, long]])) == []
 
-    (letter,) = groups.dead_letters(machine.connection, "g")
+    (letter,) = group_reads.dead_letters(machine.connection, "g")
     assert (letter["revision"], letter["attempts"], letter["wall_ms"]) == (3, 5, 77)
     assert letter["error"] == "é" * (limits.ERROR_BYTES_MAX // 2)
     assert counters(machine) == (1, 1, 1)
-    assert groups.dead_letters(machine.connection, "g", after_revision=3) == []
+    assert group_reads.dead_letters(machine.connection, "g", after_revision=3) == []
     assert machine.do(groups.delete_dead_letters, "g", [2, 3, 3]) == 1
     assert counters(machine) == (1, 1, 0)
 
@@ -230,7 +230,9 @@ def test_a_new_dead_letter_replaces_the_old_one(machine: SmallMachine) -> None:
     machine.do(groups.seek, "g", "earliest")
 
     assert save(machine, item(1, token=2, dead=[[1, 6, "still no"]])) == []
-    assert [row["error"] for row in groups.dead_letters(machine.connection, "g")] == ["still no"]
+    assert [row["error"] for row in group_reads.dead_letters(machine.connection, "g")] == [
+        "still no"
+    ]
     assert counters(machine) == (0, 2, 1)
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, retention, retention_rules
+from pubsub import group_reads, groups, retention, retention_rules
 from pubsub.consumer_groups import checkpoint, competing, dead_letters, group_control, membership
 from tests.pubsub.small_machine import SmallMachine
 from tests.rejections import code
@@ -43,7 +43,7 @@ def settle(machine: SmallMachine, *items: Any, effects: Any = (), member: str = 
 
 
 def state(machine: SmallMachine, group: str = "g") -> dict[str, Any]:
-    description = groups.describe(machine.connection, group)
+    description = group_reads.describe(machine.connection, group)
     assert description is not None
     found: dict[str, Any] = description["competing"]
     return found | {"floor": description["partitions"][0]["floor"]}
@@ -132,7 +132,7 @@ def test_the_last_backoff_value_repeats() -> None:
         machine.elapsed_ms += 1
     settle(machine, (1, fetch(machine)[0], "nack", [None, "boom"]))
 
-    (letter,) = groups.dead_letters(machine.connection, "g")
+    (letter,) = group_reads.dead_letters(machine.connection, "g")
     assert (letter["attempts"], letter["error"]) == (4, "boom")
     assert state(machine)["floor"] == 1
 
@@ -292,7 +292,7 @@ def test_an_ack_applies_effects_atomically() -> None:
     assert refused == [[2, "refused", "burn is always refused"]]
     assert machine.metas[:2] == [["svc", 1, 1, 1]] * 2
     assert [machine.value(key) for key in "xyz"] == [1, 1, None]
-    (letter,) = groups.dead_letters(machine.connection, "g")
+    (letter,) = group_reads.dead_letters(machine.connection, "g")
     assert (letter["revision"], letter["attempts"]) == (2, 1)
 
 
@@ -308,7 +308,7 @@ def test_a_full_list_of_dead_letters_loses_nothing(monkeypatch: pytest.MonkeyPat
     machine.do(groups.delete_dead_letters, "g", [1])
 
     assert (state(machine)["dying"], state(machine)["floor"]) == (0, 2)
-    (letter,) = groups.dead_letters(machine.connection, "g")
+    (letter,) = group_reads.dead_letters(machine.connection, "g")
     assert (letter["revision"], letter["error"]) == (2, "two")
 
 
@@ -354,7 +354,7 @@ def test_members_own_no_partition() -> None:
     """A competing group assigns no partitions and accepts no checkpoints."""
     machine = make("k")
 
-    assert groups.assignments(machine.connection, "a") == []
+    assert group_reads.assignments(machine.connection, "a") == []
     item = [0, 0, 1, [], False, 1, []]
     assert code(machine.do(checkpoint.checkpoint, "g", "a", [item], [])) == "fenced"
 

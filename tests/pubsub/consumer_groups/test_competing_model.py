@@ -14,7 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from pubsub import groups
+from pubsub import group_reads, groups
 from pubsub.consumer_groups import competing, group_control, membership
 from pubsub.event_summaries import SummaryCache
 from pubsub.group_state import competing_tables
@@ -420,7 +420,7 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
     def holds(self) -> None:
         model, (first, second) = self.model, self.nodes
         assert first.dump() == second.dump()
-        found = groups.describe(first.connection, "g")
+        found = group_reads.describe(first.connection, "g")
         assert found is not None
         where = found["competing"]
         assert where["cursor"] == model.cursor
@@ -431,7 +431,7 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
         assert found["partitions"][0]["owner"] is None
         assert (found["completed"], found["dead"]) == (model.completed, model.dead)
         assert found["dead_held"] == len(model.dead_letters)
-        letters = groups.dead_letters(first.connection, "g")
+        letters = group_reads.dead_letters(first.connection, "g")
         assert {letter["revision"]: letter["error"] for letter in letters} == model.dead_letters
         standing = competing.fetch_state(first.connection, "g")
         assert standing is not None

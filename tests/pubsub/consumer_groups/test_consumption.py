@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups
+from pubsub import group_reads, groups
 from pubsub.consumer_groups import checkpoint, group_control, membership
 from pubsub.consumption import Consumption, PumpOutput
 from tests.pubsub.consumer_groups.member_stream import TTL, Source
@@ -50,7 +50,7 @@ def of_partition(number: int, last: int = 10) -> list[int]:
 
 
 def tokens(machine: SmallMachine) -> list[tuple[str | None, int]]:
-    described = groups.describe(machine.connection, "g")
+    described = group_reads.describe(machine.connection, "g")
     assert described is not None
     return [(item["owner"], item["token"]) for item in described["partitions"]]
 

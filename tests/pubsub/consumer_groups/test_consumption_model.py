@@ -14,7 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from pubsub import groups, log
+from pubsub import group_reads, groups, log
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.consumer_groups import membership, split_batches
 from pubsub.consumption import Consumption
@@ -172,14 +172,14 @@ class Group(RuleBasedStateMachine):
         """Check that no event in flight under the current token is recorded as completed."""
         if not hasattr(self, "machine"):
             return
-        described = groups.describe(self.machine.connection, "g")
+        described = group_reads.describe(self.machine.connection, "g")
         assert described is not None
         for item in described["partitions"]:
             stream = self.streams.get(item["owner"] or "")
             cursor = stream.cursors.get(item["partition"]) if stream else None
             if cursor is None or cursor.token != item["token"]:
                 continue
-            done = groups.completions(self.machine.connection, "g", item["partition"])
+            done = group_reads.completions(self.machine.connection, "g", item["partition"])
             assert all(r > item["floor"] and r not in done for r in cursor.open)
 
     def teardown(self) -> None:
@@ -197,7 +197,7 @@ class Group(RuleBasedStateMachine):
                     cursor.settle(revision)
                     self.acked[revision] = None
             assert stream.checkpoint() == []
-        described = groups.describe(self.machine.connection, "g")
+        described = group_reads.describe(self.machine.connection, "g")
         assert described is not None
         assert {item["floor"] for item in described["partitions"]} == {self.machine.revision}
         assert sorted(self.acked) == self.published

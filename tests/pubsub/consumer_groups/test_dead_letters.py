@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, log, retention, retention_rules
+from pubsub import group_reads, groups, log, retention, retention_rules
 from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint, dead_letters, membership
 from pubsub.group_state import dead_letter_copies
@@ -29,7 +29,7 @@ def machine() -> SmallMachine:
 
 def dead_letter(machine: SmallMachine, *revisions: int, error: str = "no") -> None:
     """Dead-letter the given events."""
-    (assignment,) = groups.assignments(machine.connection, "m")
+    (assignment,) = group_reads.assignments(machine.connection, "m")
     letters = [[revision, 3, error] for revision in revisions]
     item = [0, assignment.token, max(revisions), [], False, 0, letters]
     assert machine.do(checkpoint.checkpoint, "g", "m", [item], []) == []
@@ -101,7 +101,7 @@ def test_a_redrive_sends_the_original_only_to_its_group(machine: SmallMachine) -
         log_index=0, ordinal=0, size_bytes=0
     )
     assert listed(machine, "revision") == []
-    described = groups.describe(machine.connection, "g")
+    described = group_reads.describe(machine.connection, "g")
     assert described is not None
     assert (described["dead"], described["dead_held"]) == (1, 0)
 
@@ -126,7 +126,7 @@ def test_another_group_dead_letters_the_redrive_event_itself(machine: SmallMachi
     machine.do(membership.join, "other", "n", 5_000)
     dead_letter(machine, 2)
     machine.do(dead_letters.redrive, "g", [2])
-    (assignment,) = groups.assignments(machine.connection, "n")
+    (assignment,) = group_reads.assignments(machine.connection, "n")
     item = [0, assignment.token, 5, [], False, 0, [[5, 1, "no"]]]
     assert machine.do(checkpoint.checkpoint, "other", "n", [item], []) == []
 

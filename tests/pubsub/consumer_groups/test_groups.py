@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups
+from pubsub import group_reads, groups
 from pubsub.consumer_groups import checkpoint, membership
-from pubsub.groups import Assignment
+from pubsub.group_reads import Assignment
 from tests.pubsub.consumer_groups.ownership import owned, partitions, release_all
 from tests.pubsub.floors import floor_min
 from tests.pubsub.small_machine import SmallMachine
@@ -88,7 +88,7 @@ def test_a_definition_changes_with_its_version(machine: SmallMachine) -> None:
     assert code(machine.do(groups.define, "g", "orders.>", 4, "latest", 1)) == (
         "definition_conflict"
     )
-    description = groups.describe(machine.connection, "g")
+    description = group_reads.describe(machine.connection, "g")
     assert description is not None
     assert (description["pattern"], description["version"]) == ("a", 2)
 
@@ -117,7 +117,7 @@ def test_a_removed_group_leaves_nothing(machine: SmallMachine) -> None:
     assert machine.do(groups.delete_group, "g") is True
 
     assert floor_min(machine.connection) is None
-    assert groups.names(machine.connection) == []
+    assert group_reads.names(machine.connection) == []
     assert owned(machine, "a") == []
     assert code(machine.do(groups.delete_group, "g")) == "unknown_group"
     kept = {table for table, rows in machine.dump() if rows}
@@ -240,12 +240,12 @@ def test_tokens_only_rise_when_an_expired_member_rejoins(machine: SmallMachine) 
     counted."""
     machine.do(membership.join, "g", "a", TTL)
     machine.do(membership.join, "g", "b", 2 * TTL)
-    releasing = [a for a in groups.assignments(machine.connection, "a") if a.releasing]
+    releasing = [a for a in group_reads.assignments(machine.connection, "a") if a.releasing]
     released = [[a.partition, a.token, a.floor, [], True, 0, []] for a in releasing]
     machine.do(checkpoint.checkpoint, "g", "a", released, [])
     machine.elapsed_ms = TTL
     machine.do(membership.join, "g", "a", TTL)
-    described = groups.describe(machine.connection, "g")
+    described = group_reads.describe(machine.connection, "g")
     assert described is not None
     issued = max(partition["token"] for partition in described["partitions"])
     newest: Any = machine.connection.execute("SELECT token FROM consumer_groups").get
@@ -302,7 +302,7 @@ def test_leaving_reassigns_a_bounded_number_of_partitions(
     assert machine.do(membership.leave, "a") == 35
 
     assert [machine.do(membership.expire, machine.elapsed_ms) for _ in slices] == slices
-    assert groups.memberships(machine.connection, "a") == []
+    assert group_reads.memberships(machine.connection, "a") == []
 
 
 @pytest.mark.parametrize(
@@ -356,7 +356,7 @@ def test_seek_moves_all_partitions_and_fences_old_tokens(machine: SmallMachine) 
     assert machine.do(groups.seek, "g", 2) == 1
 
     assert owned(machine, "a") == [Assignment("g", n, n + 5, 1, False) for n in range(4)]
-    assert groups.completions(machine.connection, "g", old.partition) == []
+    assert group_reads.completions(machine.connection, "g", old.partition) == []
     assert code(machine.do(checkpoint.checkpoint, "g", "a", [item], [])) == "fenced"
     assert machine.do(groups.seek, "g", "earliest") == 0
     assert machine.do(groups.seek, "g", "latest") == 3
@@ -366,9 +366,9 @@ def test_watchers_see_every_change_of_an_assignment(machine: SmallMachine) -> No
     """The assignments' version rises with joins, releases, seeks and removals, and only then."""
 
     def changed(operation: Any, *arguments: Any) -> bool:
-        before = groups.assignments_version(machine.connection)
+        before = group_reads.assignments_version(machine.connection)
         assert code(machine.do(operation, *arguments)) is None
-        return groups.assignments_version(machine.connection) > before
+        return group_reads.assignments_version(machine.connection) > before
 
     assert changed(membership.join, "g", "a", TTL)
     assert not changed(membership.keepalive, "a")
@@ -386,7 +386,7 @@ def test_describe(machine: SmallMachine) -> None:
     """A description shows definition, counters, members and partitions of a group."""
     machine.do(membership.join, "g", "a", TTL)
     machine.do(membership.join, "g", "b", TTL)
-    description = groups.describe(machine.connection, "g")
+    description = group_reads.describe(machine.connection, "g")
 
     assert description is not None
     assert [m["member"] for m in description.pop("members")] == ["a", "b"]
@@ -407,4 +407,4 @@ def test_describe(machine: SmallMachine) -> None:
         "lost_steady_ms": None,
         "competing": None,
     }
-    assert groups.describe(machine.connection, "nowhere") is None
+    assert group_reads.describe(machine.connection, "nowhere") is None

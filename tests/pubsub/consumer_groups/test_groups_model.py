@@ -12,10 +12,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from pubsub import groups
+from pubsub import group_reads, groups
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.consumer_groups import membership
-from pubsub.groups import Assignment
+from pubsub.group_reads import Assignment
 from tests.pubsub.small_machine import SmallMachine
 from tremula.values.rejection import Rejection
 
@@ -118,10 +118,12 @@ class GroupsAgainstAModel(RuleBasedStateMachine):
 
     def valid(self) -> list[tuple[str, Assignment]]:
         connection = self.nodes[0].connection
-        return [(m, a) for m in sorted(self.deadlines) for a in groups.assignments(connection, m)]
+        return [
+            (m, a) for m in sorted(self.deadlines) for a in group_reads.assignments(connection, m)
+        ]
 
     def partitions(self) -> list[dict[str, Any]]:
-        description = groups.describe(self.nodes[0].connection, "g")
+        description = group_reads.describe(self.nodes[0].connection, "g")
         assert description is not None
         found: list[dict[str, Any]] = description["partitions"]
         return found
@@ -189,7 +191,7 @@ class GroupsAgainstAModel(RuleBasedStateMachine):
         assert first.dump() == second.dump()
         for number, partition in enumerate(self.partitions()):
             floor = partition["floor"]
-            kept = groups.completions(first.connection, "g", number)
+            kept = group_reads.completions(first.connection, "g", number)
             assert all(revision > floor for revision in kept)
             expected = {r for r in self.completed[number] if r > floor}
             assert expected == set(kept)

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups
+from pubsub import group_reads, groups
 from pubsub.consumer_groups import checkpoint, competing, group_control, membership
+from pubsub.group_reads import Assignment
 from pubsub.group_state import group_settings
-from pubsub.groups import Assignment
 from tests.pubsub.floors import floor_min
 from tests.pubsub.small_machine import SmallMachine
 from tests.rejections import code
@@ -30,7 +30,7 @@ def define(machine: SmallMachine, options: Any, version: int = 1, partitions: in
 
 
 def describe(machine: SmallMachine) -> dict[str, Any]:
-    description = groups.describe(machine.connection, "g")
+    description = group_reads.describe(machine.connection, "g")
     assert description is not None
     return description
 
@@ -165,11 +165,11 @@ def test_owners_see_the_pause(machine: SmallMachine) -> None:
     """Pausing and resuming show in the assignments and increase their version."""
     define(machine, None)
     machine.do(membership.join, "g", "a", TTL)
-    versions = [groups.assignments_version(machine.connection)]
+    versions = [group_reads.assignments_version(machine.connection)]
     for operation, paused in ((group_control.pause, True), (group_control.resume, False)):
         machine.do(operation, "g")
-        versions.append(groups.assignments_version(machine.connection))
-        assert groups.assignments(machine.connection, "a") == [
+        versions.append(group_reads.assignments_version(machine.connection))
+        assert group_reads.assignments(machine.connection, "a") == [
             Assignment("g", 0, 1, 0, False, paused)
         ]
     assert versions == sorted(dict.fromkeys(versions))
@@ -184,9 +184,9 @@ def test_skipping_completes_the_event_and_fences_the_owner(machine: SmallMachine
     assert machine.do(group_control.skip, "g", 2) is True
     assert machine.do(group_control.skip, "g", 2) is False
 
-    assert groups.completions(machine.connection, "g", number) == [2]
+    assert group_reads.completions(machine.connection, "g", number) == [2]
     assert describe(machine)["completed"] == 1
-    tokens = [a.token for a in groups.assignments(machine.connection, "a")]
+    tokens = [a.token for a in group_reads.assignments(machine.connection, "a")]
     assert tokens[number] == 5
     item = [number, number + 1, 3, [], False, 1, []]
     assert code(machine.do(checkpoint.checkpoint, "g", "a", [item], [])) == "fenced"

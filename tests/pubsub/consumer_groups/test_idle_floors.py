@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups import idle_floors
 from tests.harness.entries import Driver
 
@@ -22,7 +22,7 @@ def driver_with_group(mode: str = "partitioned") -> Driver:
 
 
 def floor(driver: Driver) -> int:
-    return groups.progress(driver.connection, "g", 0)[0]
+    return group_reads.progress(driver.connection, "g", 0)[0]
 
 
 def test_a_floor_advances_once_it_has_passed_the_last_event() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pubsub import groups, retention, retention_rules
+from pubsub import group_reads, groups, retention, retention_rules
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import partition_of
 
@@ -25,7 +25,7 @@ def machine_with_groups() -> SmallMachine:
 
 
 def lost(machine: SmallMachine, group: str) -> int:
-    described = groups.describe(machine.connection, group)
+    described = group_reads.describe(machine.connection, group)
     assert described is not None
     return int(described["lost"])
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pubsub import groups
+from pubsub import group_reads
 from tests.harness.entries import Driver
 
 WRITES = "hooks.kv.write_committed"
@@ -29,7 +29,7 @@ def test_the_last_change_of_a_key_decides(pattern: str, steps: str, expected: li
         for step in steps.split()
     }
     dead = [revision for revision, step in revisions.items() if step.isupper()]
-    (assignment,) = groups.assignments(driver.connection, "m")
+    (assignment,) = group_reads.assignments(driver.connection, "m")
     row = [0, assignment.token, max(revisions), [], False, 0, [[each, 1, "no"] for each in dead]]
     assert driver.do("group.checkpoint", "g", "m", [row], []) == []
     redriven = [revision for revision, _ in driver.do("dlq.redrive", "g", dead)]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from cluster.core.machine import operations
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state import job_tables as tables
 from pubsub.jobs import listing
 from tests.pubsub.jobs.mail_queue import GROUP, WORKER, Queue
@@ -269,7 +269,7 @@ def test_max_age_applies_to_snoozed_jobs() -> None:
 
 def test_queue_has_no_log_position() -> None:
     """A queue has no partitions, so no client computes its lag from a log position."""
-    found = groups.describe(Queue().driver.connection, GROUP)
+    found = group_reads.describe(Queue().driver.connection, GROUP)
     assert found is not None
     assert found["partitions"] == []
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.jobs import listing
 from tests.pubsub.jobs.mail_queue import WORKER, Queue
 from tremula.values.rejection import Rejection
@@ -87,7 +87,7 @@ def test_running_and_completed_jobs_do_not_move(queue: Queue) -> None:
     assert states == ["completed", "running", "dead", "ready", "scheduled"]
     assert _counts(queue, "job.mail")[::2] == (2, 0)
     assert _counts(queue, OTHER)[::2] == (3, 1)
-    letters = groups.dead_letters(queue.driver.machine.connection, OTHER)
+    letters = group_reads.dead_letters(queue.driver.machine.connection, OTHER)
     assert not isinstance(letters, Rejection)
     assert [letter["revision"] for letter in letters] == [dead]
     assert queue.driver.do("job.retry", "mail", [dead]) == 1  # using its old queue

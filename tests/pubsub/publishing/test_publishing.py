@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cluster.core.machine import operations
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.publishing import message_ids
 from tests.harness.entries import Driver
 from tests.rejections import rejection_code
@@ -116,7 +116,7 @@ def test_revision_check_sees_events_of_the_same_operation() -> None:
     assert driver.machine.revision == 2
     driver.do("group.define", "g", "t", 1, "earliest", 1)
     driver.do("group.join", "g", "m", 60_000)
-    (item,) = groups.assignments(driver.connection, "m")
+    (item,) = group_reads.assignments(driver.connection, "m")
     units = [[item.partition, 1, [["publish", new], ["publish", new]]]]
     progress = [[item.partition, item.token, 1, [], False, 1, []]]
     ((_, _, error_code, _),) = driver.do("group.checkpoint", "g", "m", progress, units)

@@ -21,7 +21,7 @@ import apsw
 from cluster.core.metrics.registry import CORE_METRICS
 from cluster.core.server.backlogs import CountBacklog, events_of
 from hooks.configuration.definition import group_name, handler_of
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.group_settings import is_stopped_sql
@@ -56,14 +56,14 @@ def collect(
     """
     found: dict[str, Values] = {metric: {} for metric in NAMES}
     owned = _count_owned(connection, node_name)
-    resident = [*groups.patterns(connection)]
+    resident = [*group_reads.patterns(connection)]
     shown = _shown(connection, resident)
     active = {*resident, *sleeping.awake(connection)}
     described_names = dict.fromkeys((*shown, *resident, *furthest_behind(connection)))
     # By metric and then by name, the values of the groups that have no series of their own.
     others: dict[str, dict[str, float]] = {metric: {} for metric in NAMES}
     for name in described_names:
-        described = groups.describe(connection, name, slowest_only=True)
+        described = group_reads.describe(connection, name, slowest_only=True)
         assert described is not None, "the connection reads one snapshot"
         lag, oldest_s = _backlog(connection, described, count_backlog, now_ms)
         measured = _group_values(described, owned.get(name, 0), lag, oldest_s)

@@ -34,7 +34,7 @@ from hooks.control.group_state import FAILED, find_replacement
 from hooks.control.selection import selector_of
 from hooks.replicated import handler_groups, registrations
 from hooks.replicated.completion import RETRY
-from pubsub import groups, log
+from pubsub import group_reads, log
 from pubsub.group_state.call_summaries import CallSummaries
 from pubsub.group_state.heirs import is_addressed_to
 from pubsub.index import event_query
@@ -268,11 +268,11 @@ class _Reader:
         if not receivers:
             return None
         for group in receivers:
-            for letter in groups.dead_letters(self._state, group, event.revision - 1, 1):
+            for letter in group_reads.dead_letters(self._state, group, event.revision - 1, 1):
                 if letter["revision"] == event.revision:
                     return "dead_letter", letter["error"]
             revision, _ = find_replacement(self._state, group, delivery)
-            if not groups.is_completed(self._state, group, delivery.order_key, revision):
+            if not group_reads.is_completed(self._state, group, delivery.order_key, revision):
                 return _PENDING
         if has_written:
             return "done", None

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state.group_settings import COMPETING, PARTITIONED
 from simulation.node.environment import Environment
 from simulation.node.workloads import Workload
@@ -115,12 +115,12 @@ class Consumers(Workload):
         if not self.producer.stopped or node is None:
             return False
         connection = node.machine.connection
-        described = groups.describe(connection, self.group)
+        described = group_reads.describe(connection, self.group)
         if described is None:
             return False
         partitions = described["partitions"]
         done = [
-            dict.fromkeys(groups.completions(connection, self.group, p["partition"]))
+            dict.fromkeys(group_reads.completions(connection, self.group, p["partition"]))
             for p in partitions
         ]
         for event in log_of(node):
@@ -166,7 +166,7 @@ class Consumers(Workload):
 
     def _dead_letters(self) -> set[int]:
         node = self.world.final_node()
-        letters = groups.dead_letters(node.machine.connection, self.group)
+        letters = group_reads.dead_letters(node.machine.connection, self.group)
         return {int(letter["revision"]) for letter in letters}
 
     async def _define(self) -> None:

@@ -13,7 +13,7 @@ from random import Random
 import apsw
 import trio
 
-from pubsub import groups
+from pubsub import group_reads
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models import AppliedStep, expect
@@ -74,7 +74,7 @@ class Controls(ClientsWorkload):
         outcomes: defaultdict[int, list[str]] = defaultdict(list)
         for revision in self._skipped:
             outcomes[revision].append("skipped")
-        for letter in groups.dead_letters(self.world.final_node().machine.connection, GROUP):
+        for letter in group_reads.dead_letters(self.world.final_node().machine.connection, GROUP):
             outcomes[letter["revision"]].append("dead")
         for event in events:
             if event.topic == EFFECT_TOPIC:

@@ -22,7 +22,7 @@ import trio
 
 from hooks.configuration.definition import group_name
 from hooks.control import key_progress
-from pubsub import groups
+from pubsub import group_reads
 from simulation.node.environment import Environment
 from simulation.node.models import AppliedStep
 from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, RoundsClient
@@ -93,7 +93,7 @@ class Mirrors(ClientsWorkload):
             return False
         newest = {e.key: e.revision for e in self.world.archive.events if e.topic == KEY_CHANGED}
         return all(
-            groups.is_completed(connection, group, str(key), revision)
+            group_reads.is_completed(connection, group, str(key), revision)
             for key, revision in newest.items()
         )
 

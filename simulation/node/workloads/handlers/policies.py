@@ -18,7 +18,7 @@ from typing import Any, Final
 import trio
 
 from hooks.configuration.definition import group_name
-from pubsub import groups
+from pubsub import group_reads
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
@@ -149,7 +149,7 @@ class Policies(ClientsWorkload):
         events = (event for event in self.world.archive.events if event.topic == TOPIC)
         positions = [(e.key or "", e.revision) for e in events]
         return all(
-            groups.is_completed(node.machine.connection, group_name(name), key, revision)
+            group_reads.is_completed(node.machine.connection, group_name(name), key, revision)
             for name in self.runnable()
             for key, revision in positions
         )

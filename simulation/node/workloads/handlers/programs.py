@@ -33,7 +33,7 @@ import trio
 
 from cluster.core.config.server_limits import ServerLimits
 from hooks.configuration.definition import group_name
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.lookup import EventLookup
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
@@ -156,7 +156,7 @@ class Programs(ClientsWorkload):
             return False
         connection = node.machine.connection
         return not connection.execute("SELECT count(*) FROM timers").get and all(
-            groups.is_completed(
+            group_reads.is_completed(
                 connection, group_name(programs.handler_of(e)), e.key or "", e.revision
             )
             for e in map(programs.carried, reversed(self.world.archive.events))
@@ -175,7 +175,7 @@ class Programs(ClientsWorkload):
             done = [(e.key, e.revision) for e in committed if programs.handler_of(e) == name]
             check_key_order(name, done)
             sent = {e.revision: e for e in published if programs.handler_of(e) == name}
-            letters = groups.dead_letters(connection, group_name(name))
+            letters = group_reads.dead_letters(connection, group_name(name))
             dead = {letter["revision"]: letter["error"] for letter in letters}
             for revision, error in dead.items():
                 if revision not in sent or not programs.gives_up(sent[revision]):
@@ -375,5 +375,5 @@ class ProgramWriter(RoundsClient[Programs]):
         if (node := self.world.any_node()) is None:
             return False
         return bool(
-            groups.is_completed(node.machine.connection, group_name("single"), key, revision)
+            group_reads.is_completed(node.machine.connection, group_name("single"), key, revision)
         )

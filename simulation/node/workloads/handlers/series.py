@@ -18,7 +18,7 @@ from typing import Final
 import trio
 
 from hooks.configuration.definition import group_name
-from pubsub import groups
+from pubsub import group_reads
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
@@ -81,7 +81,7 @@ class SeriesWorkload(ClientsWorkload):
             return False
         connection, group = node.machine.connection, group_name(NAME)
         return all(
-            groups.is_completed(connection, group, e.key or "", e.revision)
+            group_reads.is_completed(connection, group, e.key or "", e.revision)
             for e in reversed(self.world.archive.events)
             if e.topic == TOPIC
         )

@@ -25,7 +25,7 @@ from cluster.core.machine.operations import (
 )
 from cluster.core.machine.registry import OPERATIONS, RegisteredOperation, by_version
 from cluster.core.machine.results import Applied
-from pubsub import groups
+from pubsub import group_reads
 from tests.harness.entries import Driver, dump, put
 from tremula.limits.events import MEMBERS_MAX
 from tremula.limits.keys import DIGESTS_MAX
@@ -92,7 +92,7 @@ def operation(rng: random.Random, driver: Driver, seqs: dict[int, int]) -> bytes
 def checkpoint(rng: random.Random, driver: Driver, key: str) -> list[Any]:
     """Build a checkpoint of a member's partitions, with an effect."""
     member = rng.choice(["m1", "m2", "m3"])
-    owned = groups.assignments(driver.connection, member)
+    owned = group_reads.assignments(driver.connection, member)
     progress = [
         [item.partition, item.token, item.floor + rng.randrange(3), [], False, 1, []]
         for item in owned

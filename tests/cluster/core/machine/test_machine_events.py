@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cluster.core.machine import kv
-from pubsub import groups
+from pubsub import group_reads
 from tests.harness.entries import Driver
 from tremula.values.rejection import Rejection
 
@@ -74,7 +74,7 @@ def owner(driver: Driver, member: str = "m1") -> tuple[int, int]:
     """Join `member` to a new group "g", and return its partition and fencing token."""
     driver.do("group.define", "g", "orders.>", 1, "earliest", 1)
     driver.do("group.join", "g", member, 60_000)
-    (assignment,) = groups.assignments(driver.connection, member)
+    (assignment,) = group_reads.assignments(driver.connection, member)
     return assignment.partition, assignment.token
 
 
@@ -123,7 +123,7 @@ def test_rejected_effect_rolls_back_the_effects_of_its_event(bad: list[Any]) -> 
     rows, _ = kv.range_(driver.connection, "", "")
     assert [(row.key, row.mod_revision) for row in rows] == [("kept", 3)]
     assert [event.key for event in driver.events(3)] == ["kept"]
-    (dead_letter,) = groups.dead_letters(driver.connection, "g")
+    (dead_letter,) = group_reads.dead_letters(driver.connection, "g")
     assert dead_letter["revision"] == 1
 
 

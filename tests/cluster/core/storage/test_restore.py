@@ -17,7 +17,7 @@ from cluster.core.storage.datadir import RESTORING, DataDir, DataDirError
 from cluster.core.storage.recovery import EPOCH_MS, RecoveryPlan
 from cluster.features.backup.archive import ArchiveWriter, Manifest, new_compressor
 from hooks.vetoes import state as veto_state
-from pubsub import groups, history
+from pubsub import group_reads, history
 from pubsub.group_state.group_settings import protected_floors
 from pubsub.index.backlog import backlog
 from tests.harness.entries import Driver
@@ -54,8 +54,8 @@ def issue_identifiers(driver: Driver, name: str) -> dict[str, int]:
         "lock": driver.do("lock.acquire", f"{name}/1{len(name)}", b"", 10_000, {"kind": "lock"})[0],
         "delayed": driver.do("publish_later", "t", None, b"", None, None, None, 1_000),
         "replay": driver.do("replay.start", "early", 1, 1),
-        "old group": groups.assignments(driver.connection, "member")[0].token,
-        "new group": groups.assignments(driver.connection, "member")[-1].token,
+        "old group": group_reads.assignments(driver.connection, "member")[0].token,
+        "new group": group_reads.assignments(driver.connection, "member")[-1].token,
     }
     assert all(type(each) is int for each in found.values()), found
     return found
@@ -113,7 +113,7 @@ def test_the_key_history_restarts_after_the_gap(source: Driver, tmp_path: Path) 
 
 def test_a_member_of_the_old_cluster_is_fenced(source: Driver, tmp_path: Path) -> None:
     """Its checkpoint would otherwise complete events whose effects were lost."""
-    (held,) = groups.assignments(source.connection, "member")
+    (held,) = group_reads.assignments(source.connection, "member")
     driver = restored(snapshot(source, tmp_path / "s.db"), tmp_path / "data")
     partitions = [[0, held.token, 2, [], False, 0, []]]
     assert not isinstance(
@@ -149,7 +149,7 @@ def test_a_new_name_inherits_from_a_single_node(source: Driver, tmp_path: Path) 
     source.do("veto.disable", "totals")
     source.do("group.define", "hook.h@a", "t", 1, "latest", 0)
     driver = restored(snapshot(source, tmp_path / "s.db"), tmp_path / "data")
-    assert groups.names(driver.connection) == ["early", "hook.h@z"]
+    assert group_reads.names(driver.connection) == ["early", "hook.h@z"]
     driver.do("veto.declare", "z", [rule])
     assert [shown.enabled for shown in veto_state.listing(driver.connection)] == [False]
     driver.do("veto.declare", "z", [])

@@ -16,7 +16,7 @@ from hooks.execution.membership.resumption import Resumption
 from hooks.execution.work.handover import held_keys
 from hooks.limits import DEFAULT_LIMITS
 from hooks.replicated import holdings
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state.handovers import Status, checksum_of
 from pubsub.group_state.inheritance import inherited
 from simulation.node.models import programs
@@ -61,7 +61,7 @@ class Worker(Member):
                 survivor.end(outcome)
             else:
                 self.surviving[survivor] = ran
-            if groups.is_completed(self.cluster.connection, GROUP, key, revision):
+            if group_reads.is_completed(self.cluster.connection, GROUP, key, revision):
                 survivor.discard()
             survivors.add(key, survivor)
         joining = GROUP, self.name, 600_000, None, self.declaration(Status.SERVING)
@@ -92,7 +92,7 @@ class Worker(Member):
         connection = self.cluster.connection
         self.holdings = holdings.load(connection, GROUP, self.name)
         self.work.inherited = inherited(connection, GROUP)
-        completed = partial(groups.completions, connection, GROUP)
+        completed = partial(group_reads.completions, connection, GROUP)
         stopped = self.work.assign(self.holdings.assignments, completed)
         for item in stopped:
             if item.stop is not None:
@@ -246,7 +246,7 @@ class Model:
         item, now_ms = call.items[0], self.cluster.elapsed_ms
         if not self.overlaps:
             assert token >= self._tokens.get(item.key, 0), "a token has decreased"
-            done = groups.is_completed(self.cluster.connection, GROUP, item.key, item.revision)
+            done = group_reads.is_completed(self.cluster.connection, GROUP, item.key, item.revision)
             assert not done, "a completed event runs again"
         if self.is_calm:
             assert now_ms >= self.snoozed_until.get(item.revision, 0), "a snooze was shortened"

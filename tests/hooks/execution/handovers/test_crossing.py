@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from pubsub.groups import dead_letters
+from pubsub.group_reads import dead_letters
 from simulation.node.hook_worker import HookWorker, OldHookWorker
 from tests.hooks.execution.handovers.workplace import Workplace
 from tests.hooks.workers.teams import Teams, simulated

@@ -9,8 +9,8 @@ import trio
 
 from hooks.execution.membership.resumption import Resumption
 from hooks.replicated.worker_identities import identity_of
+from pubsub.group_reads import assignments_version
 from pubsub.group_state.handovers import replaces
-from pubsub.groups import assignments_version
 from simulation.node.hook_worker import HookWorker, OldHookWorker
 from tests.hooks.execution.handovers.workplace import Workplace, state
 from tests.hooks.workers.teams import Teams, simulated

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from pubsub import groups
+from pubsub import group_reads
 from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.execution.membership.slow_disks import a_follower, node_of
 from tremula import HookContext, job
@@ -19,7 +19,9 @@ async def send(context: HookContext) -> None:
 
 
 def nodes_in(cluster: Cluster, queue: str) -> set[str]:
-    members = groups.members_of(node_of(cluster, cluster.leader).machine.connection, f"job.{queue}")
+    members = group_reads.members_of(
+        node_of(cluster, cluster.leader).machine.connection, f"job.{queue}"
+    )
     return {member.partition("/")[0] for member in members}
 
 

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from pubsub import groups
+from pubsub import group_reads
 from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.execution.membership.slow_disks import a_follower, node_of
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
@@ -318,6 +318,6 @@ async def test_a_worker_whose_checkpoint_has_no_response_leaves_when_it_ends(tea
     await teams.eventually(lambda: worker.revisions == [revision])
     slow_link(teams.cluster, slow)
     leader = node_of(teams.cluster, teams.cluster.leader)
-    assert groups.members_of(leader.hooks.connection, "hook.shop.pack")
+    assert group_reads.members_of(leader.hooks.connection, "hook.shop.pack")
     await teams.eventually(lambda: worker.has_ended)
-    assert not groups.members_of(leader.hooks.connection, "hook.shop.pack")
+    assert not group_reads.members_of(leader.hooks.connection, "hook.shop.pack")

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 
 from cluster.core.machine.operations import VERSION
 from hooks.replicated import abandoned
-from pubsub import groups, retention_rules
+from pubsub import group_reads, retention_rules
 from tests.harness.cli_node import running_node
 from tests.harness.entries import Driver
 from tests.harness.waiting import until, until_sync
@@ -38,7 +38,7 @@ def with_gap(version: int = VERSION) -> tuple[Driver, list[int]]:
 
 
 def floor_of(driver: Driver, group: str) -> int:
-    described = groups.describe(driver.connection, group)
+    described = group_reads.describe(driver.connection, group)
     assert described is not None
     return int(min(each["floor"] for each in described["partitions"]))
 

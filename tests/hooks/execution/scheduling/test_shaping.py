@@ -6,7 +6,7 @@ from hooks.execution.events.states import HandlerHold
 from hooks.execution.running.predecessors import is_done
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
-from pubsub.groups import Assignment
+from pubsub.group_reads import Assignment
 from tests.hooks.execution.single_partition import (
     FAILURE,
     GROUP,

@@ -13,7 +13,7 @@ from hooks.execution.scheduling.breaker import Breaker
 from hooks.execution.scheduling.rates import KeyRate, RecentKeys, SharedRate
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import HookLimits
-from pubsub.groups import Assignment
+from pubsub.group_reads import Assignment
 from tests.hooks.workbench import definition, write_event
 from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.calls.outcomes import Succeeded

@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from hooks.replicated import folds
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.group_state import inheritance
 from tests.harness.waiting import until
 from tests.hooks.deploys.declaring import declare, start
@@ -42,7 +42,7 @@ class Hook:
     def is_done(self, key: str, name: str = "h") -> bool:
         connection = self._fleet.cluster.connection
         revisions = self.written[key]
-        return all(groups.is_completed(connection, f"hook.{name}", key, r) for r in revisions)
+        return all(group_reads.is_completed(connection, f"hook.{name}", key, r) for r in revisions)
 
     async def until_others_are_done(self, name: str = "h") -> None:
         others = [key for key in self.written if not key.startswith("late")]

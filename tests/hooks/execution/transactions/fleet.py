@@ -15,7 +15,7 @@ from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.replicated.folds import with_fold
-from pubsub import groups, log
+from pubsub import group_reads, log
 from pubsub.group_state.inheritance import inherited
 from simulation.node.models import programs
 from tests.harness.entries import Driver
@@ -67,11 +67,11 @@ class Cluster(Driver):
         return self.revision
 
     def dead_letters(self) -> dict[int, str]:
-        found = groups.dead_letters(self.connection, GROUP, 0, 1_000)
+        found = group_reads.dead_letters(self.connection, GROUP, 0, 1_000)
         return {letter["revision"]: letter["error"] for letter in found}
 
     def floor(self) -> int:
-        described: Any = groups.describe(self.connection, GROUP)
+        described: Any = group_reads.describe(self.connection, GROUP)
         return min(partition["floor"] for partition in described["partitions"])
 
 
@@ -146,8 +146,8 @@ class Member:
         connection = self.cluster.connection
         self.work.inherited = inherited(connection, GROUP)
         stopped = self.work.assign(
-            groups.assignments(connection, self.name),
-            lambda partition: groups.completions(connection, GROUP, partition),
+            group_reads.assignments(connection, self.name),
+            lambda partition: group_reads.completions(connection, GROUP, partition),
         )
         for call in list(self.calls):
             if any(item in stopped for item in call.items):

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from pubsub import groups
+from pubsub import group_reads
 from tests.hooks.execution.transactions.fleet import GROUP, Cluster
 from tremula.values.rejection import Rejection
 
@@ -20,7 +20,7 @@ class Owner(Cluster):
 
     def checkpoint(self, units: dict[int, list[Any]], chains: Any = None, **row: Any) -> Any:
         """Complete the events of `units`. Return the code for each that was rejected."""
-        (owned,) = groups.assignments(self.connection, "a")
+        (owned,) = group_reads.assignments(self.connection, "a")
         fields = [0, owned.token, row.get("floor", 0), [*units], False, len(units)]
         effects = [[0, revision, unit] for revision, unit in units.items() if unit]
         if chains is None:
@@ -30,4 +30,4 @@ class Owner(Cluster):
         return result.code if isinstance(result, Rejection) else {r[1]: r[2] for r in result}
 
     def completions(self) -> list[int]:
-        return list(groups.completions(self.connection, GROUP, 0))
+        return list(group_reads.completions(self.connection, GROUP, 0))

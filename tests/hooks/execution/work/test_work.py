@@ -10,7 +10,7 @@ from hooks.execution.events.partition import Item
 from hooks.execution.events.states import ItemState
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
-from pubsub import groups, log
+from pubsub import group_reads, groups, log
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.consumer_groups import membership
 from tests.hooks.workbench import TIGHT_LIMITS, definition
@@ -46,12 +46,12 @@ class Member:
     def assign(self) -> None:
         owned = [
             each
-            for each in groups.assignments(self.machine.connection, self.name)
+            for each in group_reads.assignments(self.machine.connection, self.name)
             if each.group == GROUP
         ]
 
         def completed(partition: int) -> Sequence[int]:
-            return groups.completions(self.machine.connection, GROUP, partition)
+            return group_reads.completions(self.machine.connection, GROUP, partition)
 
         stopped = self.work.assign(owned, completed)
         for items, _ in list(self.running):
@@ -198,7 +198,7 @@ class Schedule:
         floors: dict[int, int] = {}
         for partition in self._describe_group()["partitions"]:
             number = partition["partition"]
-            done[number] = {*groups.completions(self.machine.connection, GROUP, number)}
+            done[number] = {*group_reads.completions(self.machine.connection, GROUP, number)}
             floors[number] = partition["floor"]
         for revision, key in self.published.items():
             number = partition_of(key, PARTITIONS)
@@ -251,7 +251,7 @@ class Schedule:
             assert described["completed"] + described["dead"] == len(self.published)
 
     def _describe_group(self) -> dict[str, Any]:
-        described = groups.describe(self.machine.connection, GROUP)
+        described = group_reads.describe(self.machine.connection, GROUP)
         assert described is not None
         return {**described, "floor": min(p["floor"] for p in described["partitions"])}
 
@@ -318,7 +318,7 @@ class Schedule:
         return True
 
     def _is_current(self, member: Member, partition: int, token: int) -> bool:
-        owned = groups.assignments(self.machine.connection, member.name)
+        owned = group_reads.assignments(self.machine.connection, member.name)
         return any((row.partition, row.token) == (partition, token) for row in owned)
 
     def _end(self, member: Member, items: Sequence[Item], fails: bool) -> None:

@@ -6,7 +6,7 @@ from hooks.execution.events.partition import Item
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
 from hooks.limits import HookLimits
-from pubsub.groups import Assignment
+from pubsub.group_reads import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tremula.effects import put, txn
 from tremula.limits.events import CHECKPOINT_STEPS_MAX

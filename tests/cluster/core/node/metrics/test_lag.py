@@ -8,7 +8,7 @@ import pytest
 
 from cluster.core.server.backlogs import backlog_counter
 from cluster.core.storage.indexing import IndexView
-from pubsub import groups
+from pubsub import group_reads
 from pubsub.index.backlog import Backlog
 from tests.harness.entries import Driver
 from tests.hooks.workbench import definition
@@ -35,7 +35,7 @@ def publish(driver: Driver, key: str, count: int = 1, payload: bytes = b"{}") ->
 def checkpoint(driver: Driver, key: str, floor: int, done: list[int], completed: int) -> None:
     """Record progress in the partition of a key."""
     number = partition_of(key, 2)
-    token = groups.assignments(driver.connection, MEMBER, "hook.h")[number].token
+    token = group_reads.assignments(driver.connection, MEMBER, "hook.h")[number].token
     row = [number, token, floor, done, False, completed, []]
     assert not hasattr(driver.do("group.checkpoint", "hook.h", MEMBER, [row], []), "code")
 

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from pubsub import groups
+from pubsub import group_reads
 from simulation.testing import Cluster, SimulatedCluster
 from tests.cluster.features.handlers.calls import desk as module
 from tests.cluster.features.handlers.calls.desk import Step, desk
@@ -23,7 +23,7 @@ def commit(driver: Driver, name: str, *effects: Effect) -> None:
     """Complete a new event with these effects."""
     revision = driver.do("publish", "t", None, b"")
     driver.do("group.join", f"hook.{name}", name, 60_000)
-    (owned,) = groups.assignments(driver.connection, name)
+    (owned,) = group_reads.assignments(driver.connection, name)
     row = [0, owned.token, revision, [], False, 1, []]
     unit = [0, revision, [each.to_wire() for each in effects]]
     assert driver.do("group.checkpoint", f"hook.{name}", name, [row], [unit]) == []
