@@ -6,7 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from cluster.cli.app import app
-from cluster.core.machine import kv, state
+from cluster.core.machine import kv_table, state
 from tests.golden.make_backup import PASSPHRASE
 
 BACKUPS = sorted(Path(__file__).parent.glob("backup-*/*.backup"))
@@ -25,6 +25,6 @@ def test_a_golden_backup_is_restored(backup: Path, tmp_path: Path) -> None:
     assert done.exit_code == 0, done.output
     with state.connected(tmp_path / "data/state.db") as connection:
         state.verify(connection)
-        rows, _ = kv.range_(connection, "key/", "key0", 100)
+        rows, _ = kv_table.range_(connection, "key/", "key0", 100)
     expected = {f"key/{n:02}": b"second" if n < 10 else b"first" for n in range(5, 20)}
     assert {row.key: row.value for row in rows} == expected

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from cluster.core.machine import idempotency, kv
+from cluster.core.machine import idempotency, kv_table
 from cluster.core.machine.access import preconditions
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.secrets import parse_token
@@ -69,7 +69,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     machine = storage.machine
     assert machine.entry_version == int(golden.name.removeprefix("format-"))
     assert raft_log.last.index >= machine.applied_index > 30
-    rows, more = kv.range_(machine.connection, "key/", "key0", 100)
+    rows, more = kv_table.range_(machine.connection, "key/", "key0", 100)
     assert not more
     expected = {f"key/{n:02}": b"second" if n < 10 else b"first" for n in range(5, 20)}
     assert {row.key: row.value for row in rows} == expected

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.core.machine import kv
+from cluster.core.machine import kv, kv_table
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from tremula.limits.keys import KEY_BYTES_MAX, TTL_MS_MAX
@@ -32,7 +32,7 @@ def add(
     The result is `[key, value, create_revision, mod_revision, version, expires_ms]`. Results are
     stored for retries, and an erasure of the key could not recognize a bare number among them.
     """
-    old = kv.get_cached(apply, key, kv.over_ms(apply.steady_ms, apply.version))
+    old = kv_table.get_cached(apply, key, kv.over_ms(apply.steady_ms, apply.version))
     try:
         value = incremented(None if old is None else old.value, 1 if amount is None else amount)
     except ValueError as problem:

@@ -1,7 +1,7 @@
-"""The key-value store: its table, reads, and operations on single keys.
+"""The operations on single keys of the key-value store.
 
 Operations (first argument `apply`) change the state within an entry and return a plain value, or a
-Rejection after changing nothing. Reads (first argument `connection`) can be used anywhere.
+Rejection after changing nothing. The table and its reads are in kv_table.py.
 
 A key expires when the steady clock of the applied state reaches its expiry time. From that entry on
 no read or operation finds it, at the same log position on every node. Its row is deleted and its
@@ -18,9 +18,7 @@ While the key history is on, each change is also recorded there (key_history/his
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, NamedTuple
-
-import apsw
+from typing import Any, Final
 
 from cluster.core.machine import key_events
 from cluster.core.machine.apply_context import (
@@ -33,62 +31,27 @@ from cluster.core.machine.apply_context import (
     VALUE,
     ApplyContext,
 )
-from cluster.core.machine.corruption import storage_error
 from cluster.core.machine.indexed_records import RECORDS, report_bypass
 from cluster.core.machine.key_history.history import DELETED, NO_LEASE
+from cluster.core.machine.kv_table import (
+    SELECT_STORED,
+    SELECT_WITHOUT_VALUE,
+    STORED_COLUMNS,
+    next_expiry,
+)
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
-from pubsub.wall_clock import OFFSET
 from tremula.events.event import KV_DELETE_COMMITTED, KV_TTL_EXPIRED, KV_WRITE_COMMITTED, Meta
 from tremula.limits.keys import (
     EXPIRED_BYTES_MAX,
     EXPIRED_KEYS_MAX,
     KEY_BYTES_MAX,
     OLDER_VALUE_BYTES_MAX,
-    RANGE_BYTES_MAX,
-    RANGE_ROWS_MAX,
     TTL_MS_MAX,
     VALUE_BYTES_MAX,
 )
 from tremula.values.arguments import is_count
 from tremula.values.rejection import Rejection
-
-# A rowid table with an index on the key. WITHOUT ROWID moves any row above a quarter of a page to
-# an overflow page, which made puts of 1000 bytes three times as slow.
-SCHEMA: Final = """
-CREATE TABLE kv(
-    id INTEGER PRIMARY KEY,
-    key TEXT NOT NULL UNIQUE,
-    create_revision INTEGER NOT NULL,
-    mod_revision INTEGER NOT NULL,
-    version INTEGER NOT NULL,        -- 1 for a new key, +1 with each put
-    expires_ms INTEGER,              -- on the steady clock; readers see it on the wall clock
-    value BLOB NOT NULL
-) STRICT;
-CREATE INDEX kv_by_expiry ON kv(expires_ms, id) WHERE expires_ms IS NOT NULL;
-"""
-# The `lease` column was added later, and few keys use it, so it has a table of its own.
-LEASE_COLUMN_SCHEMA: Final = """
-CREATE TABLE IF NOT EXISTS lease_keys(
-    key_id INTEGER PRIMARY KEY,      -- kv.id
-    lease INTEGER NOT NULL,
-    key TEXT NOT NULL,
-    size_bytes INTEGER NOT NULL      -- of its value
-) STRICT;
-CREATE INDEX IF NOT EXISTS lease_keys_by_lease ON lease_keys(lease, key);
-"""
-LEASE_OF_KEY: Final = "(SELECT lease FROM lease_keys WHERE key_id = kv.id)"
-"""A column for queries of `kv`: the key's lease, or NULL."""
-
-_COLUMNS: Final = (
-    f"create_revision, mod_revision, version, expires_ms + {OFFSET}, {LEASE_OF_KEY} FROM kv WHERE "
-)
-_IS_NOT_EXPIRED: Final = "(expires_ms IS NULL OR expires_ms > ?) AND "
-_SELECT: Final = "SELECT key, value, " + _COLUMNS
-_SELECT_KEYS: Final = "SELECT key, NULL, " + _COLUMNS
-_STORED_COLUMNS: Final = f"id, create_revision, mod_revision, version, expires_ms, {LEASE_OF_KEY}"
-_SELECT_STORED: Final = f"SELECT {_STORED_COLUMNS}, value FROM kv WHERE key = ?"
-_SELECT_WITHOUT_VALUE: Final = f"SELECT {_STORED_COLUMNS} FROM kv WHERE key = ?"
 
 _SYSTEM_META: Final = ("system",)
 """The meta of an expiry that a put discovers: the writer did not cause it."""
@@ -103,37 +66,6 @@ REATTACHED: Final = "reattached"
 """The reason for which a key is detached by a put that keeps its lease."""
 
 
-class KeyRow(NamedTuple):
-    """A key as readers see it. `value` is None if only keys were requested.
-
-    Only the row of a leased key has a seventh item, as on the wire: released clients require six.
-    """
-
-    key: str
-    value: bytes | None
-    create_revision: int
-    mod_revision: int
-    version: int
-    expires_ms: int | None  # on the wall clock, with its current correction
-
-    @property
-    def lease(self) -> int | None:
-        return next(iter(self[_ROW_LEASE:]), None)
-
-
-_ROW_LEASE: Final = 6  # its position in a `KeyRow`
-_new = tuple.__new__  # a third of the time that the constructor of a named tuple takes
-
-
-def get(connection: apsw.Connection, key: str) -> KeyRow | None:
-    """Return the row of a key, or None."""
-    try:
-        row = connection.execute(_SELECT + "key = ?", (key,)).fetchone()
-    except apsw.Error as error:
-        raise storage_error(connection.filename, error) from error
-    return None if row is None else _new(KeyRow, row if row[_ROW_LEASE] else row[:_ROW_LEASE])
-
-
 def over_ms(steady_ms: int, version: int) -> int:
     """Return the time up to which keys count as expired, given a state's clock and entry
     version."""
@@ -143,118 +75,6 @@ def over_ms(steady_ms: int, version: int) -> int:
 def value_bytes_max(version: int) -> int:
     """Return the size of the largest value in an entry version."""
     return VALUE_BYTES_MAX if version >= LARGER_VALUES_SINCE else OLDER_VALUE_BYTES_MAX
-
-
-def get_cached(apply: ApplyContext, key: str, expired_until_ms: int) -> KeyRow | None:
-    """Return the row of an unexpired key, from the cache if possible. Hot path."""
-    stored = apply.rows.get(key)
-    if stored is None:
-        if key in apply.absent_keys:
-            return None
-        try:
-            stored = apply.execute(_SELECT_STORED, (key,)).get
-        except apsw.Error as error:
-            raise storage_error(apply.connection.filename, error) from error
-        if stored is None:
-            apply.cache_absence(key)
-            return None
-        apply.cache_row(key, stored)
-    _, create_revision, mod_revision, version, expires_ms, lease, value = stored
-    if lease is not None:
-        return _new(KeyRow, (key, value, create_revision, mod_revision, version, None, lease))
-    if expires_ms is not None:
-        if expires_ms <= expired_until_ms:
-            return None
-        expires_ms += apply.correction.offset_ms
-    return _new(KeyRow, (key, value, create_revision, mod_revision, version, expires_ms))
-
-
-def get_revisions(
-    apply: ApplyContext, key: str, expired_until_ms: int
-) -> tuple[int, int, int] | None:
-    """Return the create revision, mod revision and version of an unexpired key, without reading its
-    value, which may be large."""
-    stored = apply.rows.get(key)
-    if stored is None:
-        row = apply.execute(
-            "SELECT create_revision, mod_revision, version, expires_ms FROM kv WHERE key = ?",
-            (key,),
-        ).get
-        if row is None:
-            return None
-        *revisions, expires_ms = row
-    else:
-        _, *revisions, expires_ms, _, _ = stored
-    if expires_ms is not None and expires_ms <= expired_until_ms:
-        return None
-    create_revision, mod_revision, version = revisions
-    return create_revision, mod_revision, version
-
-
-def range_(
-    connection: apsw.Connection,
-    start: str,
-    end: str | None,
-    limit: int = RANGE_ROWS_MAX,
-    after: str | None = None,
-    keys_only: bool = False,
-    bytes_max: int = RANGE_BYTES_MAX,
-    expired_until_ms: int = 0,
-) -> tuple[list[KeyRow], bool]:
-    """Return the rows with start <= key < end in key order, and whether there are more. Keys that
-    have expired at `expired_until_ms` are skipped.
-
-    `end` None means the single key `start`, and an empty `end` means no upper bound. `after` is the
-    last key of the previous page. A page ends at `limit` rows or before the row that would exceed
-    `bytes_max`, but always includes its first row.
-    """
-    condition, bindings = _condition(start, end, after)
-    rows: list[KeyRow] = []
-    size = 0
-    try:
-        cursor = connection.execute(
-            (_SELECT_KEYS if keys_only else _SELECT)
-            + _IS_NOT_EXPIRED
-            + condition
-            + " ORDER BY key",
-            (expired_until_ms, *bindings),
-        )
-        for row in cursor:
-            size += len(row[0]) + len(row[1] or b"")
-            if len(rows) >= limit or (rows and size > bytes_max):
-                cursor.close()
-                return rows, True
-            rows.append(_new(KeyRow, row if row[_ROW_LEASE] else row[:_ROW_LEASE]))
-    except apsw.Error as error:
-        raise storage_error(connection.filename, error) from error
-    return rows, False
-
-
-def count(
-    connection: apsw.Connection, start: str, end: str | None, expired_until_ms: int = 0
-) -> int:
-    """Count the keys in a range, as `range_` defines it. The cost is proportional to the count."""
-    condition, bindings = _condition(start, end, None)
-    # This reads only two indexes. Checking each row for expiry takes five times as long.
-    statement = (
-        f"SELECT (SELECT count(*) FROM kv WHERE {condition}) - (SELECT count(*) FROM kv"
-        f" INDEXED BY kv_by_expiry WHERE expires_ms <= ? AND {condition})"
-    )
-    try:
-        return int(connection.execute(statement, (*bindings, expired_until_ms, *bindings)).get)
-    except apsw.Error as error:
-        raise storage_error(connection.filename, error) from error
-
-
-def next_expiry(connection: apsw.Connection) -> int | None:
-    """Return when the next key expires, on the steady clock, or None."""
-    try:
-        expires_ms = connection.execute(
-            "SELECT min(expires_ms) FROM kv WHERE expires_ms IS NOT NULL"
-        ).get
-    except apsw.Error as error:
-        raise storage_error(connection.filename, error) from error
-    return None if expires_ms is None else int(expires_ms)
 
 
 def put(
@@ -294,7 +114,7 @@ def store(
     history = apply.history
     is_fed = apply.fed_prefixes and key.startswith(apply.fed_prefixes)
     if row is None and key not in apply.absent_keys:
-        select = _SELECT_STORED if is_fed or history is not None else _SELECT_WITHOUT_VALUE
+        select = SELECT_STORED if is_fed or history is not None else SELECT_WITHOUT_VALUE
         row = apply.execute(select, (key,)).get
     is_kept = keep_ttl and row is not None and not _is_expired(apply, row[EXPIRES_MS])
     if is_kept:
@@ -407,7 +227,7 @@ def remove(
 ) -> int | Rejection:
     """Apply a delete whose arguments are valid. `reason` is passed to `on_key_detached`."""
     execute = apply.execute
-    row = execute(_SELECT_WITHOUT_VALUE, (key,)).get
+    row = execute(SELECT_WITHOUT_VALUE, (key,)).get
     if row is not None and _is_expired(apply, row[EXPIRES_MS]):
         row = None  # `kv.expire` deletes it and emits the event
     found = 0 if row is None else row[MOD_REVISION]
@@ -429,7 +249,7 @@ def remove(
 def remove_all(apply: ApplyContext, condition: str, bindings: Mapping[str, Any]) -> None:
     """Delete the keys that meet an SQL condition, in key order. An expired one gets its expiry
     event."""
-    query = f"SELECT key, {_STORED_COLUMNS}, value FROM kv WHERE {condition} ORDER BY key"
+    query = f"SELECT key, {STORED_COLUMNS}, value FROM kv WHERE {condition} ORDER BY key"
     rows = apply.execute(query, bindings).fetchall()
     apply.execute(f"DELETE FROM kv WHERE {condition}", bindings)
     for key, *row in rows:
@@ -455,7 +275,7 @@ def record_delete(
     it must be stored."""
     is_fed = key.startswith(apply.fed_prefixes)
     if is_fed or apply.history is not None:
-        row = row or apply.rows.get(key) or apply.execute(_SELECT_STORED, (key,)).get
+        row = row or apply.rows.get(key) or apply.execute(SELECT_STORED, (key,)).get
     if apply.history is not None:
         apply.history.record(apply, apply.revision + 1, key, DELETED, row)
     if is_fed and is_expired:
@@ -487,16 +307,6 @@ def expire(
         _expire_key(apply, key, row_id, revision, version, expires_ms, apply.meta)
         expired += 1
     return expired
-
-
-def count_expired(connection: apsw.Connection, expired_until_ms: int, limit: int) -> int:
-    """Count the expired keys that are still stored, up to `limit`. A range has to skip them."""
-    return int(
-        connection.execute(
-            "SELECT count(*) FROM (SELECT 1 FROM kv WHERE expires_ms <= ? LIMIT ?)",
-            (expired_until_ms, limit),
-        ).get
-    )
 
 
 def delete_expired(apply: ApplyContext, keys: Iterable[str]) -> None:
@@ -579,17 +389,3 @@ def _mismatch(key: str, expected: int, found: int) -> Rejection:
     return Rejection(
         "revision_mismatch", f'key "{key}" is at revision {found}, expected {expected}'
     )
-
-
-def _condition(start: str, end: str | None, after: str | None) -> tuple[str, tuple[str, ...]]:
-    """Return the WHERE clause of a range and its bindings."""
-    bindings: tuple[str, ...]
-    if end is None:
-        condition, bindings = "key = ?", (start,)
-    elif end == "":
-        condition, bindings = "key >= ?", (start,)
-    else:
-        condition, bindings = "key >= ? AND key < ?", (start, end)
-    if after is not None:
-        return condition + " AND key > ?", (*bindings, after)
-    return condition, bindings

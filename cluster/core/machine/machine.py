@@ -25,7 +25,7 @@ from typing import Any, Final
 import apsw
 import msgpack
 
-from cluster.core.machine import cluster_entries, idempotency, key_events, kv, state
+from cluster.core.machine import cluster_entries, idempotency, key_events, kv, kv_table, state
 from cluster.core.machine.access.fingerprints import Fingerprints
 from cluster.core.machine.access.quotas import run_metered
 from cluster.core.machine.apply_context import ApplyContext
@@ -147,13 +147,13 @@ class Machine:
         """Convert a steady time to the wall clock."""
         return self._apply.correction.wall_ms_at(steady_ms)
 
-    def get(self, key: str) -> kv.KeyRow | None:
+    def get(self, key: str) -> kv_table.KeyRow | None:
         """Return the row of `key`. Call it only between entries. Hot path."""
-        return kv.get_cached(self._apply, key, self.expired_until_ms)
+        return kv_table.get_cached(self._apply, key, self.expired_until_ms)
 
     def revisions(self, key: str) -> tuple[int, int, int] | None:
         """Return a key's create revision, mod revision and version, without reading its value."""
-        return kv.get_revisions(self._apply, key, self.expired_until_ms)
+        return kv_table.get_revisions(self._apply, key, self.expired_until_ms)
 
     @property
     def expired_until_ms(self) -> int:

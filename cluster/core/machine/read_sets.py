@@ -15,7 +15,7 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Any, Final
 
-from cluster.core.machine import compared_values, kv
+from cluster.core.machine import compared_values, kv, kv_table
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from tremula.limits.keys import KEY_BYTES_MAX, TRANSACTION_EXPIRED_KEYS_MAX
@@ -79,9 +79,9 @@ def _malformed_reads(apply: ApplyContext) -> Rejection:
 
 def _holds(apply: ApplyContext, key: str, expected: Any, expired_until_ms: int) -> bool:
     if type(expected) is int:
-        _, mod_revision, _ = kv.get_revisions(apply, key, expired_until_ms) or (0, 0, 0)
+        _, mod_revision, _ = kv_table.get_revisions(apply, key, expired_until_ms) or (0, 0, 0)
         return mod_revision == expected
-    row = kv.get_cached(apply, key, expired_until_ms)
+    row = kv_table.get_cached(apply, key, expired_until_ms)
     value = None if row is None else row.value
     is_digest = expected is not None and len(expected) == DIGEST_BYTES
     if is_digest and value is not None and apply.version >= compared_values.SINCE:

@@ -21,7 +21,7 @@ import apsw
 import apsw.sqlite_extra
 import msgpack
 
-from cluster.core.machine import idempotency, kv, session_messages, sessions, verified_wal
+from cluster.core.machine import idempotency, kv, kv_table, session_messages, sessions, verified_wal
 from cluster.core.machine.access import quota_table, revocations, tickets
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.corruption import (
@@ -85,7 +85,7 @@ CREATE TABLE IF NOT EXISTS entry_format(
 ) STRICT;
 INSERT OR IGNORE INTO entry_format VALUES(0, {VERSION_MIN});
 """
-_SCHEMAS: Final = (_SCHEMA, kv.SCHEMA, sessions.SCHEMA, log.SCHEMA)
+_SCHEMAS: Final = (_SCHEMA, kv_table.SCHEMA, sessions.SCHEMA, log.SCHEMA)
 _SCHEMAS_ADDED: Final = (
     _ENTRY_VERSION_SCHEMA,
     topic_tails.SCHEMA,
@@ -104,7 +104,7 @@ _SCHEMAS_ADDED: Final = (
     quota_table.SCHEMA,
     revocations.SCHEMA,
     replies.SCHEMA,
-    kv.LEASE_COLUMN_SCHEMA,
+    kv_table.LEASE_COLUMN_SCHEMA,
     history.SCHEMA,
     key_history.SCHEMA,
     idempotency.SCHEMA,

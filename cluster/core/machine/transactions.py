@@ -30,7 +30,7 @@ from functools import cache
 from operator import eq, ge, gt, itemgetter, le, lt, ne
 from typing import Any, Final, NamedTuple
 
-from cluster.core.machine import compared_values, counters, kv, replies
+from cluster.core.machine import compared_values, counters, kv, kv_table, replies
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
@@ -188,7 +188,7 @@ class _Budget:
     def charge_expired(self, apply: ApplyContext) -> Rejection | None:
         """Charge a range for skipping expired keys that are still stored: at worst all of them."""
         if self._expired_count is None:
-            self._expired_count = kv.count_expired(
+            self._expired_count = kv_table.count_expired(
                 apply.connection, self.expired_until_ms, TXN_EXPIRED_ROWS_MAX + 1
             )
         self.expired_rows -= self._expired_count
@@ -199,7 +199,7 @@ class _Budget:
             "txn: its ranges cover too many keys that have just expired; try again",
         )
 
-    def charge_row(self, *rows: kv.KeyRow) -> Rejection | None:
+    def charge_row(self, *rows: kv_table.KeyRow) -> Rejection | None:
         """Charge for rows in the result."""
         self.result_bytes -= sum([len(row.key) + len(row.value or b"") for row in rows])
         if self.result_bytes >= 0:
@@ -212,7 +212,7 @@ class _Budget:
 def _get(apply: ApplyContext, budget: _Budget, args: list[Any]) -> list[Any] | Rejection | None:
     if not budget.is_result_needed:
         return None
-    row = kv.get_cached(apply, args[0], budget.expired_until_ms)
+    row = kv_table.get_cached(apply, args[0], budget.expired_until_ms)
     if row is None:
         return None
     return budget.charge_row(row) or list(row)
@@ -227,7 +227,7 @@ def _range(apply: ApplyContext, budget: _Budget, args: list[Any]) -> list[Any] |
     start, end, limit, after, keys_only = args + [None] * (5 - len(args))
     limit = RANGE_ROWS_MAX if limit is None else min(limit, RANGE_ROWS_MAX)
     # One row beyond the budget is enough to detect that it is exceeded.
-    rows, more = kv.range_(
+    rows, more = kv_table.range_(
         apply.connection, start, end, min(limit, budget.rows + 1), after, bool(keys_only),
         expired_until_ms=budget.expired_until_ms,
     )  # fmt: skip
@@ -418,7 +418,7 @@ def _evaluate_compare(apply: ApplyContext, compare: list[Any], budget: _Budget) 
     if field not in _KEY_FIELDS:
         return plugins().compares[field].is_equal(apply, key, operand) is bool(operator == "=")
     if field == "value":
-        row = kv.get_cached(apply, key, budget.expired_until_ms)
+        row = kv_table.get_cached(apply, key, budget.expired_until_ms)
         if row is None:
             return False
         found: Any = row.value
@@ -426,7 +426,7 @@ def _evaluate_compare(apply: ApplyContext, compare: list[Any], budget: _Budget) 
         if operand.__class__ is list:
             found = [compared_values.digest(found)]
     else:
-        revisions = kv.get_revisions(apply, key, budget.expired_until_ms)
+        revisions = kv_table.get_revisions(apply, key, budget.expired_until_ms)
         if field == "exists":
             found = revisions is not None
         else:

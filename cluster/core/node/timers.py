@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import apsw
 import trio
 
-from cluster.core.machine import idempotency, kv, sessions
+from cluster.core.machine import idempotency, kv_table, sessions
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.machine import Machine
 from cluster.core.node.clocks import Clocks
@@ -74,7 +74,7 @@ class Poller(ABC):
 
 
 TIMERS: Final = (
-    LeaderTimer("kv.expire", kv.next_expiry, True, (SLICE,)),
+    LeaderTimer("kv.expire", kv_table.next_expiry, True, (SLICE,)),
     LeaderTimer("delayed.publish", delayed.next_due, True, (SLICE,)),
     LeaderTimer("reply.expire", replies.next_due, True),
     LeaderTimer("access.expire", access_state.next_due, True),

@@ -10,8 +10,8 @@ from typing import Any
 
 import apsw
 
-from cluster.core.machine import kv, state
-from cluster.core.machine.kv import KeyRow
+from cluster.core.machine import kv_table, state
+from cluster.core.machine.kv_table import KeyRow
 from cluster.core.server.context import ReadContext
 from cluster.core.server.node import ServedNode
 
@@ -32,7 +32,7 @@ def range_(
     """`range` -> [rows, more, revision]; a subscription from `revision` + 1 sees every later
     change."""
     machine, limits = context.machine, context.limits
-    rows, more = kv.range_(
+    rows, more = kv_table.range_(
         machine.connection,
         start,
         end,
@@ -47,7 +47,7 @@ def range_(
 
 def count(context: ReadContext, start: str, end: str | None, connection: apsw.Connection) -> int:
     """`count [start, end, level]` -> number of keys."""
-    return kv.count(connection, start, end, state.expired_until_ms(connection))
+    return kv_table.count(connection, start, end, state.expired_until_ms(connection))
 
 
 def ping(node: ServedNode) -> None:

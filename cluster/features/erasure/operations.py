@@ -15,7 +15,7 @@ from typing import Any
 
 import msgpack
 
-from cluster.core.machine import kv
+from cluster.core.machine import kv, kv_table
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.features.erasure import table
@@ -163,7 +163,7 @@ def _target_delayed(apply: ApplyContext, erasure: Erasure, delayed_id: Any) -> R
 def _current_revision(apply: ApplyContext, key: str) -> int | None:
     """Return the revision of a key's value. An expired one is deleted first, with its row."""
     kv.delete_expired(apply, [key])
-    revisions = kv.get_revisions(apply, key, 0)
+    revisions = kv_table.get_revisions(apply, key, 0)
     return None if revisions is None else revisions[1]
 
 

@@ -21,7 +21,7 @@ import msgpack
 from cluster.core.machine.key_history import keys
 from cluster.core.machine.key_history.deferred import OLD_VALUE, OLD_VALUE_BYTES
 from cluster.core.machine.key_history.history import KeyValue, shared, since
-from cluster.core.machine.kv import LEASE_OF_KEY
+from cluster.core.machine.kv_table import LEASE_OF_KEY
 from tremula.limits.keys import ETCD_SORTED_BYTES_MAX, INTEGER_MAX
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection

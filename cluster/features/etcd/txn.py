@@ -14,7 +14,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, cast
 
-from cluster.core.machine import compared_values, kv
+from cluster.core.machine import compared_values, kv, kv_table
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.key_history import history, keys
 from cluster.features.etcd import items, kept_values, ranges
@@ -61,7 +61,7 @@ def txn(
     if apply.history is None:
         return history.OFF
     run = partial(_Transaction(apply, apply.history).run, compares, success, failure)
-    due_ms = kv.next_expiry(apply.connection)
+    due_ms = kv_table.next_expiry(apply.connection)
     if due_ms is not None and due_ms <= apply.steady_ms:
         return apply.atomically(partial(run, has_expired_keys=True))  # type: ignore[no-any-return]
     # A single operation is checked before it writes, and needs no savepoint.
@@ -157,7 +157,9 @@ class _Transaction:
         """Check what etcd checks before any write. `kv.store` suffices for a single plain put."""
         _, key, value, lease, _ = put
         apply = self._apply
-        if (value is None or lease is None) and kv.get_revisions(apply, key.decode(), 0) is None:
+        if (value is None or lease is None) and kv_table.get_revisions(
+            apply, key.decode(), 0
+        ) is None:
             raise _Rejected(_NOTHING_TO_KEEP)
         if lease is not None and lease < 0:
             raise _Rejected(Rejection("unknown_lease", "put: no lease has a negative id"))
@@ -187,7 +189,7 @@ class _Transaction:
         if previous is not None:
             if value is None:
                 self._check_entry()
-                value, kept = previous.value, kv.get_revisions(apply, name, 0)
+                value, kept = previous.value, kv_table.get_revisions(apply, name, 0)
             if lease is None:  # a native TTL is kept like a lease
                 lease = previous.lease
                 expires_ms = apply.execute("SELECT expires_ms FROM kv WHERE key = ?", (name,)).get
@@ -209,7 +211,7 @@ class _Transaction:
         if end:
             self._check_entry()
         rows: list[Any] = connection.execute(
-            f"SELECT key, length(value), {kv.LEASE_OF_KEY} FROM kv"
+            f"SELECT key, length(value), {kv_table.LEASE_OF_KEY} FROM kv"
             f" WHERE {keys.condition(key, end)} ORDER BY key LIMIT :limit",
             {**keys.bindings(key, end), "limit": self._steps // _DELETED_STEPS + 1},
         ).fetchall()

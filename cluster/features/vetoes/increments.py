@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from cluster.core.machine import kv
+from cluster.core.machine import kv_table
 from cluster.features.etcd.vetoes import KeptExpiry
 from cluster.features.vetoes.proposed_changes import KEY_OPERATIONS, ProposedItem
 from hooks.vetoes.rule import Operation
@@ -47,7 +47,7 @@ _MISSING: Final = KeyContent(None)
 _NOT_A_COUNTER: Final = b""
 
 
-def stored_content(row: kv.KeyRow | None) -> KeyContent:
+def stored_content(row: kv_table.KeyRow | None) -> KeyContent:
     """Return the content of a stored key, without keeping a value that is not a counter."""
     if row is None:
         return _MISSING

@@ -26,7 +26,7 @@ from typing import Any, Final
 import apsw
 import msgpack
 
-from cluster.core.machine import kv
+from cluster.core.machine import kv, kv_table
 from cluster.core.machine.apply_context import Admitted, ApplyContext
 from cluster.core.machine.nesting import EFFECTS
 from cluster.core.machine.operations import EACH, is_text
@@ -221,7 +221,7 @@ def _is_outdated(active: veto_state.ActiveRules, version: Any) -> bool:
 
 
 def _has_key_changed(apply: ApplyContext, key: str, revision: int) -> bool:
-    found = kv.get_revisions(apply, key, kv.over_ms(apply.steady_ms, apply.version))
+    found = kv_table.get_revisions(apply, key, kv.over_ms(apply.steady_ms, apply.version))
     _, mod_revision, _ = found or (0, 0, 0)
     return revision != mod_revision
 

@@ -22,7 +22,7 @@ from math import inf
 
 import apsw
 
-from cluster.core.machine import kv
+from cluster.core.machine import kv_table
 from cluster.features.leases import table
 from simulation.node.models import AppliedStep, expect, expect_timer
 from simulation.violation import Violation
@@ -154,6 +154,6 @@ class LeaseModel:
         expect("the number of stored leases", table.totals(connection).stored, len(self._leases))
         query = "SELECT key FROM kv WHERE key >= ? AND key < ?"
         keys = connection.execute(query, prefix_range(self._prefix)).fetchall()
-        rows = [row for (key,) in keys if (row := kv.get(connection, str(key))) is not None]
+        rows = [row for (key,) in keys if (row := kv_table.get(connection, str(key))) is not None]
         found = {row.key: [row.lease] for row in rows}
         expect("the keys and their leases", found, {k: [v] for k, v in self._keys.items()})

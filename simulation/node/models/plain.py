@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import msgpack
 
-from cluster.core.machine import kv, state
+from cluster.core.machine import kv_table, state
 from cluster.core.machine.operations import VERSION
 from cluster.core.node.node import Node
 from pubsub import log
@@ -81,7 +81,7 @@ def check_caches(node: Node) -> None:
     for event in events:
         served = node.read_events(event.revision, 1, 1 << 40)
         expect(f"the cached event of {node.name}", served, [event])
-    rows, _ = kv.range_(machine.connection, "", "", expired_until_ms=machine.expired_until_ms)
+    rows, _ = kv_table.range_(machine.connection, "", "", expired_until_ms=machine.expired_until_ms)
     stored = {row.key: row for row in rows}
     for key in dict.fromkeys(event.key for event in events if event.key):
         expect(f"the cached key of {node.name}", machine.get(key), stored.get(key))

@@ -19,7 +19,7 @@ import trio
 
 from cluster.core.access.worker_view import FilterView
 from cluster.core.config import NodeConfig
-from cluster.core.machine import kv
+from cluster.core.machine import kv_table
 from cluster.core.net.network import Network
 from cluster.core.node.hooks import client
 from cluster.core.node.hooks.key_reads import KeyReads
@@ -263,14 +263,14 @@ class HookPort:
     def has_transactions(self) -> bool:
         return self._replica.machine.entry_version >= read_sets.SINCE
 
-    def read_key(self, key: str) -> kv.KeyRow | None:
+    def read_key(self, key: str) -> kv_table.KeyRow | None:
         return self._replica.machine.get(key)
 
     def read_range(
         self, start: str, end: str, limit: int, keys_only: bool
-    ) -> tuple[list[kv.KeyRow], bool]:
+    ) -> tuple[list[kv_table.KeyRow], bool]:
         machine = self._replica.machine
-        return kv.range_(
+        return kv_table.range_(
             machine.connection, start, end, limit, keys_only=keys_only,
             expired_until_ms=machine.expired_until_ms,
         )  # fmt: skip
@@ -377,13 +377,13 @@ class HookPort:
 
     def _pages(
         self, selectors: Sequence[tuple[str, bool]]
-    ) -> Iterator[tuple[int, list[kv.KeyRow]]]:
+    ) -> Iterator[tuple[int, list[kv_table.KeyRow]]]:
         for index, (key, is_prefix) in enumerate(selectors):
             start, end = prefix_range(key) if is_prefix else (key, None)
             after, more = None, True
             while more:
                 expired_until_ms = self._replica.machine.expired_until_ms
-                rows, more = kv.range_(
+                rows, more = kv_table.range_(
                     self.connection, start, end, PAGE_ROWS, after, expired_until_ms=expired_until_ms
                 )
                 after = rows[-1].key if rows else None

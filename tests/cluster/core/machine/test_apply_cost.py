@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cluster.core.machine import kv, operations, transactions
+from cluster.core.machine import kv_table, operations, transactions
 from cluster.core.machine.machine import UNCOMMITTED_BYTES_MAX
 from cluster.core.machine.operations import REGULAR
 from hooks.schedules import state as schedule_state
@@ -89,7 +89,7 @@ def test_reads_in_handler_effects_are_skipped(monkeypatch: pytest.MonkeyPatch) -
     driver.do("group.join", "g", "m", 10_000)
     revision = driver.do("publish", "t", None, b"")
     reads: list[str] = []
-    monkeypatch.setattr(kv, "range_", lambda *args, **more: reads.append("range"))
+    monkeypatch.setattr(kv_table, "range_", lambda *args, **more: reads.append("range"))
     effect = ["txn", [[], [["range", "", ""], ["get", "1"], ["put", "done", b""]]]]
     row = [0, 1, revision, [], False, 1, []]
     assert driver.do("group.checkpoint", "g", "m", [row], [[0, revision, [effect]]]) == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from cluster.core.machine import kv, operations, state
+from cluster.core.machine import kv_table, operations, state
 from cluster.core.machine.operations import REGULAR
 from tests.harness.entries import Driver, put
 
@@ -17,7 +17,7 @@ def expired(path: str | Path = ":memory:") -> Driver:
     driver.do("put", "b", b"2")
     driver.wall_ms += 1_000
     driver.do("publish", "t", None, b"")
-    assert kv.get(driver.connection, "a") is not None
+    assert kv_table.get(driver.connection, "a") is not None
     return driver
 
 
@@ -29,10 +29,10 @@ def test_reads_omit_an_expired_key(tmp_path: Path) -> None:
         assert state.expired_until_ms(driver.connection) == over_ms
         assert driver.machine.get("a") is None
         assert driver.machine.get("b") is not None
-        rows, more = kv.range_(driver.connection, "", "", 1, expired_until_ms=over_ms)
+        rows, more = kv_table.range_(driver.connection, "", "", 1, expired_until_ms=over_ms)
         assert ([row.key for row in rows], more) == (["b"], False)
-        assert kv.count(driver.connection, "", "", over_ms) == 1
-        assert kv.count(driver.connection, "a", None, over_ms) == 0
+        assert kv_table.count(driver.connection, "", "", over_ms) == 1
+        assert kv_table.count(driver.connection, "a", None, over_ms) == 0
         driver.reopen()
 
 
@@ -53,7 +53,7 @@ def test_put_recreates_an_expired_key_after_its_expiry_event() -> None:
     driver = expired()
     assert driver.do("put", "a", b"", None, 1).code == "revision_mismatch"
     assert driver.do("put", "a", b"3", None, 0, actor="ann") == 5
-    assert driver.machine.get("a") == kv.KeyRow("a", b"3", 5, 5, 1, None)
+    assert driver.machine.get("a") == kv_table.KeyRow("a", b"3", 5, 5, 1, None)
     assert [(event.topic, event.actor) for event in driver.events(4)] == [
         ("hooks.kv.ttl_expired", "system"),
         ("hooks.kv.write_committed", "ann"),

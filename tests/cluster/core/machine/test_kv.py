@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cluster.core.machine import kv
+from cluster.core.machine import kv_table
 from tests.harness.entries import Driver
 from tests.rejections import rejection_code
 from tremula.limits.keys import (
@@ -36,8 +36,8 @@ def test_a_put_creates_and_updates() -> None:
     assert driver.do("put", "a", b"1") == 1
     assert driver.do("put", "b", b"x") == 2
     assert driver.do("put", "a", b"2") == 3
-    assert kv.get(driver.connection, "a") == kv.KeyRow("a", b"2", 1, 3, 2, None)
-    assert kv.get(driver.connection, "missing") is None
+    assert kv_table.get(driver.connection, "a") == kv_table.KeyRow("a", b"2", 1, 3, 2, None)
+    assert kv_table.get(driver.connection, "missing") is None
 
 
 def test_change_events_record_the_previous_state() -> None:
@@ -62,9 +62,9 @@ def test_recreated_key_starts_at_version_1() -> None:
     driver = Driver()
     driver.do("put", "a", b"1")
     assert driver.do("delete", "a") == 2
-    assert kv.get(driver.connection, "a") is None
+    assert kv_table.get(driver.connection, "a") is None
     driver.do("put", "a", b"2")
-    assert kv.get(driver.connection, "a") == kv.KeyRow("a", b"2", 3, 3, 1, None)
+    assert kv_table.get(driver.connection, "a") == kv_table.KeyRow("a", b"2", 3, 3, 1, None)
 
 
 def test_deleting_a_missing_key_does_nothing() -> None:
@@ -154,7 +154,7 @@ def test_the_largest_put_is_accepted() -> None:
     driver = Driver()
     key, value = "k" * KEY_BYTES_MAX, bytes(VALUE_BYTES_MAX)
     assert driver.do("put", key, value, TTL_MS_MAX) == 1
-    row = kv.get(driver.connection, key)
+    row = kv_table.get(driver.connection, key)
     assert row is not None
     assert row.value == value
 
@@ -164,14 +164,14 @@ def test_key_expires_only_by_the_cluster_clock() -> None:
     driver = Driver()
     driver.do("put", "a", b"1", 1_000)
     due = driver.wall_ms + 1_000
-    assert kv.next_expiry(driver.connection) == due
+    assert kv_table.next_expiry(driver.connection) == due
     assert driver.do("kv.expire", due + 5) == 0, "the clock of the cluster is not there yet"
     driver.wall_ms = due
-    assert kv.get(driver.connection, "a") is not None
+    assert kv_table.get(driver.connection, "a") is not None
     assert driver.do("kv.expire", due - 1) == 0, "the proposer said how far"
     assert driver.do("kv.expire", due) == 1
-    assert kv.get(driver.connection, "a") is None
-    assert kv.next_expiry(driver.connection) is None
+    assert kv_table.get(driver.connection, "a") is None
+    assert kv_table.next_expiry(driver.connection) is None
     expired = driver.events()[-1]
     assert (expired.topic, expired.key) == ("hooks.kv.ttl_expired", "a")
     assert expired.data == (1, 1, due)
@@ -208,7 +208,7 @@ def test_a_batch_is_one_operation_with_an_event_for_each_change() -> None:
         "batch", [["put", "a", b"1"], ["delete", "gone"], ["delete", "never"], ["put", "a", b"2"]]
     )
     assert result == [2, 3]
-    assert kv.get(driver.connection, "a") == kv.KeyRow("a", b"2", 2, 4, 2, None)
+    assert kv_table.get(driver.connection, "a") == kv_table.KeyRow("a", b"2", 2, 4, 2, None)
     assert [event.revision for event in driver.events()] == [1, 2, 3, 4]
 
 
@@ -327,11 +327,11 @@ def test_range_is_paged_in_key_order() -> None:
     seen: list[str] = []
     after, more = None, True
     while more:
-        rows, more = kv.range_(driver.connection, "k/", "k0", 3, after)
+        rows, more = kv_table.range_(driver.connection, "k/", "k0", 3, after)
         seen += [row.key for row in rows]
         after = seen[-1]
     assert seen == keys
-    rows, more = kv.range_(driver.connection, "k/", "k0", 10)
+    rows, more = kv_table.range_(driver.connection, "k/", "k0", 10)
     assert (len(rows), more) == (10, False)
 
 
@@ -342,17 +342,17 @@ def test_range_supports_each_kind_of_end() -> None:
         driver.do("put", key, b"v")
 
     def keys(*args: Any, **more: Any) -> list[str]:
-        return [row.key for row in kv.range_(driver.connection, *args, **more)[0]]
+        return [row.key for row in kv_table.range_(driver.connection, *args, **more)[0]]
 
     assert keys("b", None) == ["b"]
     assert keys("x", None) == []
     assert keys("b", "") == ["b", "c"]
     assert keys("a", "c") == ["a", "b"]
     assert keys("", "", after="b") == ["c"]
-    rows, _ = kv.range_(driver.connection, "a", "", keys_only=True)
+    rows, _ = kv_table.range_(driver.connection, "a", "", keys_only=True)
     assert [row.value for row in rows] == [None, None, None]
-    assert kv.count(driver.connection, "a", "c") == 2
-    assert kv.count(driver.connection, "", "") == 3
+    assert kv_table.count(driver.connection, "a", "c") == 2
+    assert kv_table.count(driver.connection, "", "") == 3
 
 
 def test_a_page_is_bounded_in_bytes() -> None:
@@ -360,9 +360,9 @@ def test_a_page_is_bounded_in_bytes() -> None:
     driver = Driver()
     for key in ("a", "b", "c"):
         driver.do("put", key, bytes(100))
-    rows, more = kv.range_(driver.connection, "", "", bytes_max=250)
+    rows, more = kv_table.range_(driver.connection, "", "", bytes_max=250)
     assert ([row.key for row in rows], more) == (["a", "b"], True)
-    rows, more = kv.range_(driver.connection, "", "", bytes_max=10)
+    rows, more = kv_table.range_(driver.connection, "", "", bytes_max=10)
     assert ([row.key for row in rows], more) == (["a"], True)
 
 
@@ -388,5 +388,5 @@ def test_keys_are_ordered_by_code_point() -> None:
     keys = ["A", "a", "\xe4", "\ufffd", "\U0001f600", "Z"]
     for key in keys:
         driver.do("put", key, b"")
-    rows, _ = kv.range_(driver.connection, "", "")
+    rows, _ = kv_table.range_(driver.connection, "", "")
     assert [row.key for row in rows] == sorted(keys)

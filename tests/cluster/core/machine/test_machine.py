@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.core.machine import kv, operations, state
+from cluster.core.machine import kv_table, operations, state
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import (
     EACH,
@@ -456,7 +456,7 @@ def test_the_clocks_never_run_backwards() -> None:
     driver.wall_ms -= 900
     driver.elapsed_ms -= 900
     assert driver.entry(put("b", b"", 1_000)).wall_ms == wall_ms
-    row = kv.get(driver.connection, "b")
+    row = kv_table.get(driver.connection, "b")
     assert row is not None
     assert row.expires_ms == wall_ms + 1_000
     assert (driver.machine.wall_ms, driver.machine.elapsed_ms) == (wall_ms, elapsed_ms)

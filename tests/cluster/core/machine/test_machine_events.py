@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cluster.core.machine import kv
+from cluster.core.machine import kv_table
 from pubsub import group_reads
 from tests.harness.entries import Driver
 from tremula.values.rejection import Rejection
@@ -120,7 +120,7 @@ def test_rejected_effect_rolls_back_the_effects_of_its_event(bad: list[Any]) -> 
     progress = [[partition, token, 2, [], False, 2, []]]
     rejected = driver.do("group.checkpoint", "g", "m1", progress, effects)
     assert [item[:2] for item in rejected] == [[partition, 1]]
-    rows, _ = kv.range_(driver.connection, "", "")
+    rows, _ = kv_table.range_(driver.connection, "", "")
     assert [(row.key, row.mod_revision) for row in rows] == [("kept", 3)]
     assert [event.key for event in driver.events(3)] == ["kept"]
     (dead_letter,) = group_reads.dead_letters(driver.connection, "g")

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.core.machine import kv, operations
+from cluster.core.machine import kv_table, operations
 from tests.harness.entries import Driver
 from tremula.values.rejection import Rejection
 
@@ -29,7 +29,7 @@ class Model:
     """A direct implementation of the documented behaviour."""
 
     def __init__(self) -> None:
-        self.keys: dict[str, kv.KeyRow] = {}
+        self.keys: dict[str, kv_table.KeyRow] = {}
         self.events: list[tuple[str, str | None, tuple[Any, ...]]] = []
         self.wall_ms = 0
 
@@ -50,7 +50,7 @@ class Model:
             return "refused"
         self._remove_if_expired(key)
         revision = len(self.events) + 1
-        row = kv.KeyRow(
+        row = kv_table.KeyRow(
             key,
             value,
             old.create_revision if old else revision,
@@ -123,7 +123,7 @@ class Model:
             self._remove_if_expired(row.key)
         return min(len(due), limit)
 
-    def _live_row(self, key: str) -> kv.KeyRow | None:
+    def _live_row(self, key: str) -> kv_table.KeyRow | None:
         """Return the key's row, or None if it is missing or expired."""
         row = self.keys.get(key)
         is_expired = (
@@ -137,7 +137,7 @@ class Model:
             data = row.mod_revision, row.version, row.expires_ms
             self._emit("hooks.kv.ttl_expired", key, *data)
 
-    def _age(self, row: kv.KeyRow) -> int:
+    def _age(self, row: kv_table.KeyRow) -> int:
         return row.create_revision
 
     def _compare(self, key: str, field: str, operator: str, operand: Any) -> bool:
@@ -210,7 +210,7 @@ def test_machine_matches_the_model(script: list[tuple[int, list[Any]]]) -> None:
             "refused" if isinstance(result, Rejection) else result for result in applied.results
         ]
         assert results == expected
-        rows, more = kv.range_(driver.connection, "", "")
+        rows, more = kv_table.range_(driver.connection, "", "")
         assert not more
         assert rows == [model.keys[key] for key in sorted(model.keys)]
         assert driver.machine.revision == len(model.events)

@@ -8,7 +8,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from cluster.core.machine import kv, state
+from cluster.core.machine import kv_table, state
 from cluster.core.machine.corruption import CorruptState, UnsupportedState, find_damage
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import VERSION_MIN
@@ -114,9 +114,9 @@ def test_reading_a_corrupt_page_is_an_error(tmp_path: Path) -> None:
     path.write_bytes(good[:offset] + b"K" + good[offset + 1 :])
     connection = state.open_state(path)
     with pytest.raises(CorruptState, match="checksum"):
-        kv.range_(connection, "key/", "key0")
+        kv_table.range_(connection, "key/", "key0")
     with pytest.raises(CorruptState):
-        kv.count(connection, "key/", "key0")
+        kv_table.count(connection, "key/", "key0")
     machine = Machine(connection)
     driver = Driver()
     driver.machine = machine
@@ -141,7 +141,7 @@ def test_the_pages_of_a_large_value_are_checked(tmp_path: Path) -> None:
         )
         connection = state.open_state(path)
         try:
-            kv.get(connection, "large")
+            kv_table.get(connection, "large")
         except CorruptState:
             corrupt += 1
         connection.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cluster.core.machine import kv, operations
+from cluster.core.machine import kv_table, operations
 from cluster.core.machine.operations import REGULAR
 from pubsub.publishing import delayed
 from tests.harness.entries import Driver
@@ -20,14 +20,14 @@ def test_clock_correction_does_not_change_a_ttl(tmp_path: Path) -> None:
     due = driver.wall_ms + 1_000
     driver.do("clock.correct", HOUR_MS)
     for _ in range(2):
-        from_memory, from_disk = driver.machine.get("k"), kv.get(driver.connection, "k")
+        from_memory, from_disk = driver.machine.get("k"), kv_table.get(driver.connection, "k")
         assert from_memory == from_disk
         assert from_disk is not None
         assert from_disk.expires_ms == due + HOUR_MS
         driver.reopen()
     driver.wall_ms = due - 1
     assert driver.do("kv.expire", due + HOUR_MS) == 0
-    assert kv.next_expiry(driver.connection) == due
+    assert kv_table.next_expiry(driver.connection) == due
     driver.wall_ms = due
     assert driver.do("kv.expire", due) == 1
     event = driver.events()[-1]

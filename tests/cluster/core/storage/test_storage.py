@@ -15,7 +15,7 @@ import msgpack
 import pytest
 import trio
 
-from cluster.core.machine import kv, operations, state
+from cluster.core.machine import kv_table, operations, state
 from cluster.core.machine.corruption import CorruptState
 from cluster.core.machine.machine import UNCOMMITTED_BYTES_MAX, UNCOMMITTED_ENTRIES_MAX
 from cluster.core.raft.log import StorageFailed
@@ -156,7 +156,7 @@ async def test_a_checkpoint_returns_the_durable_index(
     home.write("later")
     found = home.crash(tmp_path / "crashed", lost="state.db-wal")
     assert state.load(found).applied_index >= durable
-    assert kv.get(found, "key-19") is not None
+    assert kv_table.get(found, "key-19") is not None
     found.close()
 
 
@@ -226,8 +226,8 @@ async def test_a_snapshot_becomes_the_state_of_a_peer(
     machine = peer.storage.machine
     assert peer.installed == 1
     assert machine.applied_index == 51
-    assert kv.get(machine.connection, "older") is None
-    assert kv.get(machine.connection, "after the copy") is None
+    assert kv_table.get(machine.connection, "older") is None
+    assert kv_table.get(machine.connection, "after the copy") is None
     assert peer.storage.tail.first_revision is None
     peer.write("after the copy")
     assert dump(machine.connection) == dump(home.storage.machine.connection)
@@ -375,7 +375,7 @@ def test_after_a_clean_stop_there_is_nothing_to_recover(
     home.storage.close()
     assert "state.db-wal" not in home.files()
     home.storage = home.open()
-    assert kv.get(home.storage.machine.connection, "x") is not None
+    assert kv_table.get(home.storage.machine.connection, "x") is not None
 
 
 @pytest.mark.parametrize("busy_rounds", [0, 3, 100])

@@ -15,7 +15,7 @@ from random import Random
 import apsw
 import pytest
 
-from cluster.core.machine import kv, state, verified_wal
+from cluster.core.machine import kv_table, state, verified_wal
 from cluster.core.machine.corruption import CorruptState
 from cluster.core.machine.dense_copy import copy_rows
 from cluster.core.raft import wal_format, wal_tail
@@ -83,8 +83,8 @@ def test_the_last_connection_does_not_move_it_either(home: MemberStorage, how: s
     del last
     gc.collect()
     home.storage = home.open()
-    assert kv.get(home.storage.machine.connection, "account") is None
-    assert kv.get(home.storage.machine.connection, "key-4") is not None
+    assert kv_table.get(home.storage.machine.connection, "account") is None
+    assert kv_table.get(home.storage.machine.connection, "key-4") is not None
 
 
 @pytest.mark.parametrize("is_dense", [False, True])

@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster.core.machine import kv, operations
+from cluster.core.machine import kv_table, operations
 from cluster.features.erasure import scan, table
 from cluster.features.erasure.events import erased_data
 from hooks.attempts.job_submission import EVENT_TYPE, delivery_of
@@ -68,7 +68,7 @@ def test_the_event_of_a_current_value_leaves_the_key() -> None:
     driver = Driver()
     assert erase(driver, None, driver.do("put", "k", VALUE)).keeps_current
     assert tables_with_secret(driver) == {"kv"}
-    assert kv.get(driver.connection, "k") is not None
+    assert kv_table.get(driver.connection, "k") is not None
 
 
 @pytest.mark.parametrize("by_key", [True, False])

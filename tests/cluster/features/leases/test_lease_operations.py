@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cluster.core.machine import kv
+from cluster.core.machine import kv_table
 from cluster.core.machine.operations import pack
 from cluster.core.machine.weights import weigh
 from cluster.core.raft.proposals import ROWS_WEIGHT
@@ -28,7 +28,7 @@ def expire(driver: Driver, limit: int = 1_000) -> Any:
 
 def leases_by_key(driver: Driver) -> dict[str, int | None]:
     """Return the lease of every key, after checking that the cache and the counters agree."""
-    rows, _ = kv.range_(driver.connection, "", "")
+    rows, _ = kv_table.range_(driver.connection, "", "")
     assert rows == [driver.machine.get(row.key) for row in rows]
     for lease in map(table.LeaseRow._make, driver.rows()["leases"]):
         own = [row for row in rows if row.lease == lease.id]

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from cluster.core.machine import kv
+from cluster.core.machine import kv_table
 from hooks.attempts.attempt import Attempt, Follower
 from hooks.execution.events.partition import Item
 from hooks.execution.membership.checkpoints import _split_rejections
@@ -55,7 +55,7 @@ class Cluster(Driver):
 
     def read_range(self, start: str, end: str, limit: int, keys_only: bool) -> Any:
         expired_ms = self.machine.expired_until_ms
-        return kv.range_(
+        return kv_table.range_(
             self.connection, start, end, limit, keys_only=keys_only, expired_until_ms=expired_ms
         )
 

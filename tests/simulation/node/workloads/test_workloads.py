@@ -10,6 +10,7 @@ import pytest
 
 import cluster.core.machine.apply_context
 import cluster.core.machine.kv
+import cluster.core.machine.kv_table
 import cluster.core.machine.transactions
 from cluster.core.machine.registry import OPERATIONS
 from simulation.history import Outcome
@@ -82,7 +83,7 @@ def keys_expire_early(patch: Patch) -> None:
     def keep(
         apply: cluster.core.machine.apply_context.ApplyContext, key: str, *rest: Any
     ) -> int | Rejection:
-        before = cluster.core.machine.kv.get_cached(apply, key, 0)
+        before = cluster.core.machine.kv_table.get_cached(apply, key, 0)
         result = store(apply, key, *rest)
         if before is not None and before.expires_ms is not None:
             apply.execute("UPDATE kv SET expires_ms = ? WHERE key = ?", (before.expires_ms, key))
