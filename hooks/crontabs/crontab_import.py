@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from hooks.crontabs.crontab import CronJob, Labels, program_of
-from hooks.schedules.state import HEADERS
+from hooks.schedules.runs import HEADERS
 from tremula import effects
 
 SOURCE_HEADER: Final = "crontab"

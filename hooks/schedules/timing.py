@@ -2,7 +2,7 @@
 
 A *slot* is one scheduled time, as an instant in UTC. The slots of a cron expression depend on the
 machine's time zone data, so the leader computes the next slot and puts it into the log entry. The
-state machine (`hooks.schedules.state`) never computes one.
+state machine (`hooks.schedules.runs`) never computes one.
 
 cronsim evaluates expressions as Debian's cron does. A time in the hour that is skipped in spring
 fires right after it, and a time in the hour that is repeated in autumn fires once. An expression

@@ -201,7 +201,7 @@ def schedule_restart(
     """Resume a schedule at a given slot, and count a waiting slot that its pause has skipped."""
 
 
-@Request("schedule.fire", INTERNAL, "hooks.schedules.state:fire", "", GROWS, since=6)
+@Request("schedule.fire", INTERNAL, "hooks.schedules.runs:fire", "", GROWS, since=6)
 def schedule_fire(firings: list[list[Any]]) -> int:
     """Fire due schedules, and return their number."""
 
@@ -219,7 +219,7 @@ def schedule_move(moves: list[list[Any]]) -> int:
 @Request(
     "schedule.act",
     INTERNAL,
-    "hooks.schedules.state:run_slots",
+    "hooks.schedules.runs:run_slots",
     "",
     GROWS,
     since=6,

@@ -19,6 +19,7 @@ from cluster.core.server.reads import catch_up
 from cluster.features.vetoes.gate import VetoGate
 from cluster.features.vetoes.proposed_changes import RequestNotApplied, effects_of
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
+from hooks.schedules import runs
 from hooks.schedules import state as schedule_state
 from hooks.schedules.cron_syntax import step_warning
 from hooks.schedules.definitions import has_same_timing, is_identical, with_marks
@@ -176,9 +177,7 @@ def _stored_timing(schedule: schedule_state.ScheduleRow) -> Timing:
 
 def _digest(node: Node, known: schedule_state.ScheduleRow) -> list[bytes]:
     """Return the argument that makes an operation fail if the effects are replaced before it."""
-    return (
-        [known.digest] if node.machine.entry_version >= schedule_state.AUTHENTICATED_SINCE else []
-    )
+    return [known.digest] if node.machine.entry_version >= runs.AUTHENTICATED_SINCE else []
 
 
 def _require_schedule(node: ServedNode, name: str) -> schedule_state.ScheduleRow:

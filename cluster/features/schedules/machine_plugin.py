@@ -11,7 +11,7 @@ from cluster.core.machine.access.preconditions import Values
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.nesting import inner_lists
 from cluster.core.machine.plugins import MachinePlugin, Nesting, OperationCall
-from hooks.schedules import file_state, state
+from hooks.schedules import file_state, runs, state
 
 
 def _schedule_view(connection: apsw.Connection, name: str) -> Values:
@@ -20,7 +20,7 @@ def _schedule_view(connection: apsw.Connection, name: str) -> Values:
 
 
 def _observe_jobs(apply: ApplyContext) -> None:
-    apply.job_ended = state.job_ended
+    apply.job_ended = runs.job_ended
 
 
 def _effects(args: list[Any]) -> Iterable[OperationCall]:

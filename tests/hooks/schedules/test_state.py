@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from hooks.schedules import runs
 from hooks.schedules import state as schedule_state
 from hooks.schedules.firing import firings, moves, next_times
 from hooks.schedules.timing import local_time_ms, parse, upcoming
@@ -125,7 +126,7 @@ def test_finished_schedule_can_be_defined_again() -> None:
 
 def test_large_events_fire_in_several_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Slots that exceed one entry's byte limit stay due and fire in later entries."""
-    monkeypatch.setattr(schedule_state, "FIRED_BYTES_MAX", 2_000)
+    monkeypatch.setattr(runs, "FIRED_BYTES_MAX", 2_000)
     monkeypatch.setattr(schedule_state, "READ_BYTES_MAX", 1_000)
     driver = driver_with_schedule([["publish", ["ticks", None, b"x" * 1_000]]], missed="all")
     assert [advance_and_fire(driver, seconds) for seconds in (5, 0, 0, 0)] == [2, 2, 1, 0]

@@ -36,7 +36,7 @@ from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.service import HookService
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import Checkpoint, HandlerProgress
-from hooks.schedules import state as schedule_state
+from hooks.schedules import runs
 from pubsub.apply import Apply
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent
 from pubsub.publishing import delayed
@@ -402,7 +402,7 @@ def a_new_leader_hurries_delayed_events(patch: pytest.MonkeyPatch) -> None:
 
 def a_slot_fires_for_every_leader(patch: pytest.MonkeyPatch) -> None:
     """Each slot is proposed twice, as by the leaders of two terms, and both proposals apply."""
-    fire, operation = schedule_state._fire, OPERATIONS["schedule.fire"]
+    fire, operation = runs._fire, OPERATIONS["schedule.fire"]
 
     def believe(apply: Any, name: str, slot_ms: int, *rest: Any) -> bool:
         apply.connection.execute(
@@ -413,7 +413,7 @@ def a_slot_fires_for_every_leader(patch: pytest.MonkeyPatch) -> None:
     def fire_both(apply: Apply, firings: Any) -> Any:
         return operation.function(apply, [*firings, *firings])
 
-    patch.setattr(schedule_state, "_fire", believe)
+    patch.setattr(runs, "_fire", believe)
     patch.setitem(OPERATIONS, "schedule.fire", operation._replace(function=fire_both))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.features.schedules import admin as node_schedules
-from hooks.schedules import firing, timing
+from hooks.schedules import firing, runs, timing
 from hooks.schedules import state as schedule_state
 from tests.simulation.mutants.mutant import Mutant, edit
 
@@ -11,12 +11,12 @@ SCHEDULES = {"workloads": ("schedules",)}
 
 SCHEDULE_MUTANTS = [
     Mutant(
-        edit("a_slot_fires_early", schedule_state._fire,
+        edit("a_slot_fires_early", runs._fire,
              "(fires_ms or slot_ms) > apply.wall_ms", "False"),
         "fired early", pinned=SCHEDULES,
     ),
     Mutant(
-        edit("a_stale_firing_counts", schedule_state._fire,
+        edit("a_stale_firing_counts", runs._fire,
              "schedule.slot_ms != slot_ms", "False"),
         "paused or over|or its pause|went from slot", pinned=SCHEDULES,
     ),
@@ -56,7 +56,7 @@ SCHEDULE_MUTANTS = [
         "the first slot of|fired .* of the slots", pinned=SCHEDULES,
     ),
     Mutant(
-        edit("a_schedule_fires_once_more", schedule_state._fire,
+        edit("a_schedule_fires_once_more", runs._fire,
              "(fires_ms is not None) >= times", "(fires_ms is not None) > times"),
         "shows: .*slot_ms|fired .* of the slots", pinned=SCHEDULES,
     ),
@@ -71,17 +71,17 @@ SCHEDULE_MUTANTS = [
         "shows: .*due_ms", pinned=SCHEDULES,
     ),
     Mutant(
-        edit("a_pause_comes_one_failure_late", schedule_state._record_outcome,
+        edit("a_pause_comes_one_failure_late", runs._record_outcome,
              "if failures ==", "if failures - 1 =="),
         "is_paused|or its pause", pinned=SCHEDULES,
     ),
     Mutant(
-        edit("a_success_keeps_the_failures", schedule_state._record_outcome,
+        edit("a_success_keeps_the_failures", runs._record_outcome,
              "if schedule.failures:", "if False:"),
         "'failures'", pinned=SCHEDULES,
     ),
     Mutant(
-        edit("effects_apply_one_by_one", schedule_state._apply_effects,
+        edit("effects_apply_one_by_one", runs._apply_effects,
              "run_atomically(apply, operations)", "[apply.run(*each) for each in operations][-1]"),
         "the events of", pinned=SCHEDULES,
     ),

@@ -9,7 +9,7 @@ import pytest
 from cluster.core.machine import kv_table, operations, transactions
 from cluster.core.machine.machine import UNCOMMITTED_BYTES_MAX
 from cluster.core.machine.operations import REGULAR
-from hooks.schedules import state as schedule_state
+from hooks.schedules import runs
 from pubsub.consumer_groups import dead_letters, purging
 from pubsub.group_state import competing_tables, effect_unit, job_tables
 from tests.harness.entries import Driver
@@ -150,7 +150,7 @@ def test_joining_after_expiry_reassigns_many_groups_in_batches() -> None:
 @pytest.fixture
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scale the limits on stored bytes down to two `LARGE` values."""
-    for module in (effect_unit, schedule_state):
+    for module in (effect_unit, runs):
         monkeypatch.setattr(module, "REPLACED_BYTES_MAX", 50_000)
     monkeypatch.setattr(effect_unit, "_UNMEASURED_OPERATIONS_MAX", 2)
     monkeypatch.setattr(competing_tables, "FAILED_BYTES_MAX", 30_000)
