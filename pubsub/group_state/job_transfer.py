@@ -1,7 +1,7 @@
 """Move one job to another queue, for an operator or after a rename."""
 
 from pubsub.apply import Apply
-from pubsub.group_state import debounce_order, fairness, rates
+from pubsub.group_state import debounce_order, fairness, holds, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.queue import Queue
@@ -43,5 +43,5 @@ def move_job(apply: Apply, source: Queue, target: Queue, job: JobRow) -> None:
     actor = expand_meta(apply.meta)[0]
     meta = tables.job_event_meta(actor, job.id, correlation, hops)
     apply.emit(JOB_MOVED, str(job.id), (target.queue, job.id, job.name, source.queue), meta)
-    source.release_keys(job.order_key, job.limit_key)
+    holds.release_keys(apply, source.id, job.order_key, job.limit_key)
     debounce_order.release_behind(apply, source.id, job.id)

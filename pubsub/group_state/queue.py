@@ -1,20 +1,13 @@
 """A queue during one operation: dispatch jobs to workers and record their outcomes.
 
 The state machine loads a `Queue` for each operation. A worker's fetch calls `claim`, and its
-outcomes call `complete`, `record_failure`, `postpone` or `dead_letter`.
-
-Ready jobs are dispatched by priority, and then by *turn*, a number that makes tenants alternate
-(`fairness`). Every tenth job is taken from the lowest priority, so that those do not starve.
-
-Jobs with the same *order key* run one at a time: the column `leads` marks the job that has the key,
-also between its retries. A *limit key* allows `limit_jobs` at a time. They are counted from their
-rows, so no counter can drift. A claim *holds* a blocked job, so that later claims need not read it,
-until `release_keys` makes it ready.
+outcomes call `complete`, `record_failure`, `postpone` or `dead_letter`. `claims` decides which
+jobs a worker gets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from pubsub import chains
@@ -35,7 +28,7 @@ from pubsub.group_state import (
     rates,
 )
 from pubsub.group_state import job_tables as tables
-from pubsub.group_state.claims import Claims
+from pubsub.group_state.claims import Claim
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, PendingFields
 from pubsub.group_state.conflict_queues import WHOLE_JOB, Member
 from pubsub.group_state.effect_unit import TRACED_SINCE
@@ -45,24 +38,15 @@ from pubsub.group_state.job_retention import Retention
 from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.worker_limits import WorkerLimits
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
-from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, RUNNING, SCHEDULED, rank_of
+from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import QUEUE_PREFIX
-from tremula.limits.events import INTEGER_MAX, JOBS_SCANNED_MAX
 
-LOWEST_FIRST_EVERY: Final = 10
-"""One in this many jobs is taken from the lowest priority that has any."""
-INTERLEAVED_SINCE: Final = 11  # entry version
-WOKEN_IN_ORDER_SINCE: Final = 13
-"""Before this entry version, the rest of a batch overtook a job that its claim had woken."""
 DELAY_FREES_KEY_SINCE: Final = 10
 """From this entry version, delaying any job wakes the next one of its key."""
 READY_TIME_SINCE: Final = 10
 """From this entry version, the time at which a waiting job became ready is stored."""
 LOST: Final = "worker_lost"
 TOO_LATE: Final = "put off beyond its max_age"
-_HOLD_COST: Final = 3  # holding or waking a job takes as long as scanning this many
-_KEYED: Final = ""
-"""Replaces the order key of a leased event, to mark a job that other jobs may be waiting for."""
 _TOPICS: Final = {COMPLETED: JOB_COMPLETED, DEAD: JOB_DEAD, CANCELLED: JOB_CANCELLED}
 
 
@@ -100,201 +84,17 @@ class Queue(CompetingGroup):
         )
         worker = WorkerLimits(self._apply.connection, self.id, member)
         worker.wake(jobs_left)
-        claims = Claims(jobs_left, bytes_max, worker)
-        if jobs_left > 0:
-            self._claim_interleaved(claims)
-            while claims.is_outdated:
-                # More jobs may wake, and each would waste the rest of a large read.
-                claims.is_outdated, claims.rows_max = False, 1
-                self._examined += _HOLD_COST
-                self._claim_interleaved(claims)
-        count = len(claims.events)
+        claim = Claim(self._apply, self.id, self.queue, worker, self._claimed, self._examined)
+        events = claim.take(jobs_left, bytes_max)
+        self._examined = claim.examined
+        count = len(events)
         if count:
             self._charge_rate(count)
             self._apply.connection.execute(
                 "UPDATE job_queues SET claimed = claimed + ?, full_us = ? WHERE group_id = ?",
                 (count, self._full_us, self.id),
             )
-        return claims.events
-
-    def _claim_interleaved(self, claims: Claims) -> None:
-        """Claim a batch in the order in which single claims would return its jobs."""
-        if self._apply.version < INTERLEAVED_SINCE:
-            self._released_claim(claims)
-            return
-        highest = next(self._priorities(), None)
-        if highest is not None and highest == next(self._priorities(is_reversed=True)):
-            self._claim_from([highest], claims, 0)  # the usual case needs few queries
-        # Alternate between up to nine jobs from the highest priorities and one from the lowest.
-        # `leave` is how many are still wanted after a step. A step that falls short ends the loop.
-        leave = claims.jobs_left
-        while 0 < claims.jobs_left == leave and not claims.is_outdated:
-            until_lowest = -(self._claimed + len(claims.events) + 1) % LOWEST_FIRST_EVERY
-            leave = max(0, leave - (until_lowest or 1))
-            self._claim_from(self._priorities(is_reversed=not until_lowest), claims, leave)
-
-    def _priorities(self, *, is_reversed: bool = False) -> Iterator[int]:
-        """Yield the ranks that have ready jobs, from the highest priority."""
-        first, beyond = ("max", "<") if is_reversed else ("min", ">")
-        rank = INTEGER_MAX if is_reversed else -INTEGER_MAX
-        query = (
-            f"SELECT {first}(priority) FROM jobs"
-            f" WHERE group_id = ? AND state = {READY} AND priority {beyond} ?"
-        )
-        while (rank := self._apply.connection.execute(query, (self.id, rank)).get) is not None:
-            yield rank
-
-    def _claim_from(self, priorities: Iterable[int], claims: Claims, leave: int) -> None:
-        """Claim in this order of priorities until only `leave` more are wanted. Hot path."""
-        execute = self._apply.connection.execute
-        for priority in priorities:
-            while claims.jobs_left > leave and self._examined < JOBS_SCANNED_MAX:
-                count = min(claims.jobs_left - leave, claims.rows_max)
-                rows: list[Any] = execute(
-                    "SELECT id, attempt, size_bytes, order_key, limit_key, limit_jobs, name,"
-                    " coalesce(ready_ms, submitted_ms),"
-                    " CASE WHEN (SELECT cancel_ms FROM job_deadlines AS d"
-                    f"  WHERE d.id = jobs.id AND kind = {deadlines.EXPIRY}) <= ? THEN 'expired'"
-                    "  WHEN id IN (SELECT id FROM job_rates) THEN 'rate' END,"
-                    f" {debounce_order.IS_DEBOUNCED}, {conflict_queues.IS_MEMBER}"
-                    " FROM jobs LEFT JOIN job_ready_times USING(id)"
-                    f" WHERE group_id = ? AND state = {READY} AND priority = ?"
-                    " ORDER BY turn, id LIMIT ?",
-                    (self._apply.steady_ms, self.id, priority, count),
-                ).fetchall()
-                if not rows:
-                    break
-                self._examined += len(rows)
-                self._claim_some(rows, claims)
-                if claims.is_outdated:
-                    return
-            if claims.jobs_left <= leave:
-                return
-
-    def _claim_some(self, rows: list[Any], claims: Claims) -> None:
-        """Start each of these jobs, or hold it if something blocks it.
-
-        The column `check` is "expired", "rate" if the job has its own rate limit, or None.
-        """
-        plain: list[tuple[int, int]] = []  # jobs without keys, which start in one statement
-        now_ms = self._apply.wall_ms
-        queue = self.queue
-        for *row, is_debounced, has_conflicted in rows:
-            job_id, attempt, size_bytes, order_key, limit_key, limit, name, ready_ms, check = row
-            if claims.is_outdated:
-                break
-            if size_bytes > claims.bytes_left and claims.events:
-                claims.jobs_left = 0
-                break
-            if check == "expired":
-                self._hold_expired(job_id)
-                self._pass_on_keys(claims, order_key, limit_key)
-                continue
-            if is_debounced and debounce_order.hold_if_behind(self._apply, job_id):
-                self._pass_on_keys(claims, order_key, limit_key)
-                self._examined += _HOLD_COST
-                continue
-            keyed = None
-            if order_key is not None or limit_key is not None:
-                blocking_key = self._blocking_key(job_id, order_key, limit_key, limit)
-                if blocking_key is not None:
-                    self._hold(claims, job_id, blocking_key, limit_key)
-                    continue
-                keyed = _KEYED
-            if claims.worker.free and (function := claims.worker.blocking_key(name)):
-                self._hold(claims, job_id, function, limit_key)
-                rates.withdraw(self._apply, job_id)  # another function may share its rate
-                continue
-            if check == "rate" and not rates.charge_or_hold(self._apply, job_id):
-                self._pass_on_keys(claims, None, limit_key)
-                self._examined += _HOLD_COST
-                continue
-            if keyed is None:
-                plain.append((now_ms, job_id))
-            else:
-                self._start([(now_ms, job_id)])
-            claims.add((job_id, attempt + 1, size_bytes, keyed))
-            if has_conflicted:
-                conflict_queues.on_running(self._apply, job_id)
-            if claims.worker.free:
-                claims.worker.take(name)
-            self._apply.job_statistics.record_start(queue, name, ready_ms, now_ms)
-        self._start(plain)
-
-    def _start(self, jobs: list[tuple[int, int]]) -> None:
-        self._apply.connection.executemany(
-            f"UPDATE jobs SET state = {RUNNING}, attempt = attempt + 1, leads = 1, started_ms = ?"
-            " WHERE id = ?",
-            jobs,
-        )
-
-    def _blocking_key(
-        self, job_id: int, order_key: str | None, limit_key: str | None, limit_jobs: int
-    ) -> str | None:
-        """Return the key that blocks a job, or None."""
-        execute = self._apply.connection.execute
-        if (
-            order_key is not None
-            and execute(
-                "SELECT 1 FROM jobs WHERE group_id = ? AND order_key = ? AND leads = 1 AND id != ?",
-                (self.id, order_key, job_id),
-            ).get
-        ):
-            return holds.ORDER_KEY + order_key
-        if limit_key is not None and self._slots_taken(job_id, limit_key) >= limit_jobs:
-            return holds.LIMIT_KEY + limit_key
-        return None
-
-    def _slots_taken(self, job_id: int, limit_key: str) -> int:
-        """Count the jobs that compete with a job for its concurrency key."""
-        execute = self._apply.connection.execute
-        query = (
-            f"SELECT count(*) FROM jobs WHERE group_id = ? AND limit_key = ? AND state = {RUNNING}"
-        )
-        if self._apply.jobs.keeps_slot(job_id, limit_key):
-            if execute("SELECT started_ms NOT NULL FROM jobs WHERE id = ?", (job_id,)).get:
-                return 0  # it has its slot
-            # Entry version 11 may have held a started job, which needs another one's end to wake.
-            query = (
-                "SELECT count(*) FROM jobs INDEXED BY jobs_started WHERE group_id = ?"
-                " AND limit_key = ? AND started_ms NOT NULL AND ended_ms IS NULL"
-                f" AND (state != {HELD} OR held_by GLOB '{holds.FUNCTION}*')"
-            )
-        return int(execute(query, (self.id, limit_key)).get)
-
-    def _hold(self, claims: Claims, job_id: int, key: str, limit_key: str | None) -> None:
-        """Hold a job for `key`. It leads its order key, unless that is what blocks it."""
-        self._apply.connection.execute(
-            "UPDATE jobs SET state = ?, held_by = ?, leads = ? WHERE id = ?",
-            (HELD, key, key[0] != holds.ORDER_KEY, job_id),
-        )
-        if limit_key is not None and key[0] != holds.LIMIT_KEY:
-            self._pass_on_keys(claims, None, limit_key)
-
-    def _hold_expired(self, job_id: int) -> None:
-        """Set a job aside until the timer cancels it. After an outage, a claim can come first."""
-        self._apply.connection.execute(
-            "UPDATE jobs SET state = ?, held_by = ? WHERE id = ?", (HELD, holds.EXPIRED, job_id)
-        )
-
-    def _pass_on_keys(self, claims: Claims, order_key: str | None, limit_key: str | None) -> None:
-        """Release the keys that a job cannot use, because this claim has held it."""
-        has_woken = self.release_keys(order_key, limit_key)
-        if self._apply.version >= WOKEN_IN_ORDER_SINCE:
-            claims.is_outdated |= has_woken
-
-    def release_keys(self, order_key: str | None, limit_key: str | None) -> bool:
-        """Wake the next held job of each key, which may now be free. Return whether any woke."""
-        woken = 0
-        for mark, key in ((holds.ORDER_KEY, order_key), (holds.LIMIT_KEY, limit_key)):
-            if key is not None:
-                self._apply.connection.execute(
-                    "UPDATE jobs SET state = ?1, held_by = NULL WHERE id = (SELECT id FROM jobs"
-                    " WHERE group_id = ?2 AND held_by = ?3 ORDER BY priority, turn, id LIMIT 1)",
-                    (READY, self.id, mark + key),
-                )
-                woken += self._apply.connection.changes()
-        return woken > 0
+        return events
 
     # --- rate limit ---
 
@@ -447,7 +247,7 @@ class Queue(CompetingGroup):
         if self._apply.version < DELAY_FREES_KEY_SINCE and job.attempt:
             return
         # A failed job that came from another queue may be next without being marked as first.
-        self.release_keys(job.order_key, None)
+        holds.release_keys(self._apply, self.id, job.order_key, None)
 
     def change(
         self, job: JobRow, priority: str | int | None = None, delay_ms: int | None = None
@@ -502,7 +302,7 @@ class Queue(CompetingGroup):
             job_outputs.on_released(self._apply, job.id)
         if delay_ms == 0:
             self.make_ready(job)
-        self.release_keys(None, job.limit_key)
+        holds.release_keys(self._apply, self.id, None, job.limit_key)
         if job.unique_key is not None:
             debounce_order.release_behind(self._apply, self.id, job.id)
 
@@ -558,7 +358,7 @@ class Queue(CompetingGroup):
             if order_key is not None or limit_key is not None:
                 for overtaken in failed_changes.end_job(self._apply, self.id, job_id, state):
                     self._dead_letter_job(overtaken, failed_changes.SUPERSEDED_ERROR)
-                self.release_keys(order_key, limit_key)
+                holds.release_keys(self._apply, self.id, order_key, limit_key)
             if has_conflicted:
                 for member in conflict_queues.members_of(self._apply, job_id):
                     contention.withdraw(self._apply, member)
@@ -583,13 +383,6 @@ class Queue(CompetingGroup):
     def _lowest(self) -> int:
         """Keep the floor unchanged: a queue has no position in the log."""
         return int(self.floor) + 1
-
-    def _released_claim(self, claims: Claims) -> None:
-        """Before entry version 11, a batch started with its share of the lowest priority."""
-        total = self._claimed + claims.jobs_left
-        from_lowest = total // LOWEST_FIRST_EVERY - self._claimed // LOWEST_FIRST_EVERY
-        self._claim_from(self._priorities(is_reversed=True), claims, claims.jobs_left - from_lowest)
-        self._claim_from(self._priorities(), claims, 0)
 
 
 def next_start_ms(rate_jobs: int, rate_ms: int, full_us: int) -> int:

@@ -16,7 +16,8 @@ from hooks.jobs.workers import Workers
 from hooks.schedules import file_state
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing, competing_leases, competing_settle
-from pubsub.group_state import deadlines, fairness, job_retention, rates
+from pubsub.group_state import deadlines, fairness, holds, job_retention, rates
+from pubsub.group_state.claims import Claim
 from pubsub.group_state.competing_tables import CompetingGroup
 from pubsub.group_state.queue import Queue
 from pubsub.jobs import changes, moving, removing, submitting
@@ -64,7 +65,7 @@ def a_handler_ignores_its_concurrency(patch: pytest.MonkeyPatch) -> None:
 
 def a_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
     """The end of a job does not release the next job with its key."""
-    patch.setattr(Queue, "release_keys", lambda self, order_key, limit_key: False)
+    patch.setattr(holds, "release_keys", lambda apply, group_id, order_key, limit_key: False)
 
 
 def a_snapshot_forgets_leases(patch: pytest.MonkeyPatch) -> None:
@@ -116,12 +117,12 @@ JOB_MUTANTS = [
     Mutant(every_file_counts, "and active is|an old file counts", pinned=FILES),
     Mutant(the_first_file_without_it_ends_a_schedule, "and active is None", pinned=FILES),
     Mutant(
-        edit("a_concurrency_key_admits_one_more", Queue._blocking_key,
+        edit("a_concurrency_key_admits_one_more", Claim._blocking_key,
              ">= limit_jobs", "> limit_jobs"),
         "of its concurrency key are running", pinned=QUEUES,
     ),
     Mutant(
-        edit("a_failed_job_loses_its_place", Queue._blocking_key,
+        edit("a_failed_job_loses_its_place", Claim._blocking_key,
              "AND leads = 1", "AND state = 3"),
         "of its key has started", pinned=QUEUES,
     ),
@@ -141,12 +142,12 @@ JOB_MUTANTS = [
         "beyond its pause", pinned=QUEUES,
     ),
     Mutant(
-        edit("priorities_are_reversed", Queue._claim_interleaved,
+        edit("priorities_are_reversed", Claim._claim_interleaved,
              "not until_lowest", "True"),
         "by priority", pinned=QUEUES,
     ),
     Mutant(
-        edit("low_priorities_starve", Queue._claim_interleaved,
+        edit("low_priorities_starve", Claim._claim_interleaved,
              "not until_lowest", "False"),
         "every tenth job", pinned=QUEUES,
     ),
@@ -186,7 +187,7 @@ JOB_MUTANTS = [
         "due_ms", pinned=QUEUES,
     ),
     Mutant(
-        edit("an_expired_job_starts", Queue._claim_some,
+        edit("an_expired_job_starts", Claim._claim_some,
              'check == "expired"', "False"),
         "it has expired", pinned=QUEUES,
     ),
