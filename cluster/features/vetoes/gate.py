@@ -3,9 +3,9 @@
 A *veto rule* can refuse a write. The gate splits a request into *items*, one for each write, and
 evaluates the rules for them (evaluation.py). The request is proposed with the result, its
 *verdict*, which names the version of the rules and the revisions of the keys that they read
-(operations.py). If a rule rejects it, the rejection is proposed in its place. If a rule or a key
-has changed in the meantime, the rules are evaluated again in another *round*. If the request is a
-retry of one that was applied, the client gets the first result.
+(verdict_packing.py). If a rule rejects it, the rejection is proposed in its place. If a rule or a
+key has changed in the meantime (operations.py), the rules are evaluated again in another *round*.
+If the request is a retry of one that was applied, the client gets the first result.
 
 Most requests are evaluated immediately. One that outlasts the time slice, or needs the worker
 process or a rule's code, is *delayed*: it continues in its own task. A *series* (`EACH`) is several
@@ -26,14 +26,13 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgpack
 import trio
 
 from cluster.core.access.rules import Grants
-from cluster.core.machine.nesting import EFFECTS
-from cluster.core.machine.operations import EACH, is_text, pack
+from cluster.core.machine.operations import EACH, is_text
 from cluster.core.server.extensions import WriteGate
 from cluster.core.server.node import ServedNode
 from cluster.core.server.write_queue import outside_window
@@ -46,9 +45,7 @@ from cluster.features.vetoes.operations import (
     OPERATIONS,
     REFUSE,
     WITH_EFFECTS,
-    WITH_VERDICT,
     RuleCache,
-    is_for_handler,
     lease_digest,
     may_apply,
 )
@@ -60,10 +57,10 @@ from cluster.features.vetoes.proposed_changes import (
     RequestNotApplied,
     items_of,
 )
+from cluster.features.vetoes.verdict_packing import NO_VERSION, ClientRequest, with_verdict, wrap
 from hooks.conditions.evaluation import Evaluation, EvaluationKind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.limits import (
-    VETO_NOTES_MAX,
     VETO_PENDING_MAX,
     VETO_ROUNDS_MAX,
     VETO_SLOT_BYTES,
@@ -71,7 +68,6 @@ from hooks.limits import (
 )
 from hooks.vetoes.rule import NO_REASON, Operation
 from hooks.vetoes.state import ActiveRules, Objection
-from pubsub.group_state.effect_unit import operations_of, replace_operations
 from tremula.errors import (
     VETO_REEVALUATE_CODES,
     VETOED,
@@ -97,12 +93,10 @@ SPLIT: Final = Rejection(
 _SPLIT_OUTCOMES: Final = Rejection(
     "too_costly", "a veto rule checks a counter that several events change: send one at a time"
 )
-_READS: Final = "kv.check"  # may begin the effects of an event
 _CALLS_WITH_CODE_MAX: Final = 32
 """With rule code, series are short, so the next is evaluated while this one is being committed."""
 _NO_OBJECTION: Final = Objection("", "", "", "")
 """An empty objection, which changes nothing. It carries a verdict that has no operation."""
-_NO_VERSION: Final = 0  # a verdict with this rules version is always outdated
 _FINISHED: Final = Evaluation(EvaluationKind.CONDITION, "")  # marks the end of `Steps`
 _unpack: Final[Callable[[bytes], Any]] = msgpack.unpackb
 
@@ -137,33 +131,21 @@ class OwnRules:
                 return
 
 
-class _Request(NamedTuple):
-    operation: bytes  # the packed request
-    client_id: int
-    seq: int
-    name: str
-    args: list[Any]
-    actor: str | None
-    meta: Any
-    is_handler: bool = False  # from a handler or a job on this node
-
-    @property
-    def is_own(self) -> bool:
-        """Whether a stopping node still commits it, as what its handlers and workers finished."""
-        return self.is_handler or is_for_handler(self.name, self.args)
-
-
 @dataclass(slots=True)
 class _PendingRequest:
     """A request that is being evaluated."""
 
-    request: _Request
+    request: ClientRequest
     done: Done
     rules: Rules
     verdicts: list[VetoVerdict]  # one, or one for the effects of each event
     rounds: int = 0  # the number of earlier evaluation rounds
     spent_s: float = 0.0  # on conditions and schemas, in all rounds
     checked_at: float = 0.0  # when it was last known not to be applied
+
+    def pack(self) -> bytes:
+        """Return the operation to propose. Hot path."""
+        return with_verdict(self.request, self.verdicts, self.rules.active.version, self.rounds)
 
 
 class _Applied(Exception):
@@ -208,12 +190,12 @@ class VetoGate(WriteGate):
 
     def submit(self, operation: bytes, done: Done) -> None:
         """Evaluate the rules for an operation, and propose it or its rejection. Hot path."""
-        self._evaluate(_Request(operation, *_unpack(operation)), done, 0, 0.0)
+        self._evaluate(ClientRequest(operation, *_unpack(operation)), done, 0, 0.0)
 
     def submit_for_handler(self, operation: bytes, done: Done) -> None:
         """Like `submit`, with only the rules that cover the handlers on nodes."""
         self._evaluate(
-            _Request(operation, *_unpack(operation))._replace(is_handler=True), done, 0, 0.0
+            ClientRequest(operation, *_unpack(operation))._replace(is_handler=True), done, 0, 0.0
         )
 
     @property
@@ -241,7 +223,7 @@ class VetoGate(WriteGate):
 
         The port starts such a request after a read barrier, so no rule is missed.
         """
-        request = _Request(
+        request = ClientRequest(
             operation=b"",
             client_id=0,
             seq=0,
@@ -266,7 +248,7 @@ class VetoGate(WriteGate):
                 and self._node.machine.states[RuleCache].active is active
             ):
                 return
-            result = await await_callback(partial(self._node.submit, _with_verdict(pending)))
+            result = await await_callback(partial(self._node.submit, pending.pack()))
             if isinstance(result, TremulaError):
                 raise result
             if not _is_outdated(result):
@@ -287,7 +269,7 @@ class VetoGate(WriteGate):
 
     def _prepare(
         self,
-        request: _Request,
+        request: ClientRequest,
         done: Done,
         active: ActiveRules,
         items: list[ProposedItem],
@@ -316,7 +298,7 @@ class VetoGate(WriteGate):
             rules = rules.for_handlers
         return _PendingRequest(request, done, rules, verdicts, 0, spent_s)
 
-    def _evaluate(self, request: _Request, done: Done, rounds: int, spent_s: float) -> None:
+    def _evaluate(self, request: ClientRequest, done: Done, rounds: int, spent_s: float) -> None:
         """Run one round of evaluation. Hot path."""
         node, order = self._node, self._order
         if self.own.has_undeclared and (self.own.covers_handlers or not request.is_handler):
@@ -334,7 +316,7 @@ class VetoGate(WriteGate):
             operation = request.operation
             if request.is_handler and may_apply(active, name, args):
                 # No rules version: this marks a handler's write, which these rules exempt.
-                operation = _wrapped(request, [None, [], [], name, args])
+                operation = wrap(request, [None, [], [], name, args])
             node.submit(operation, done, is_own=request.is_own)
             return
         try:
@@ -428,7 +410,7 @@ class VetoGate(WriteGate):
         """
         request = pending.request
         if request.client_id and request.name != EACH:
-            probe = _wrapped(request, [_NO_VERSION, [], [], REFUSE, _NO_OBJECTION])
+            probe = wrap(request, [NO_VERSION, [], [], REFUSE, _NO_OBJECTION])
             result = await await_callback(partial(self._node.submit, probe))
             if not (_is_outdated(result) or isinstance(result, TremulaError)):
                 raise _Applied(result)
@@ -486,9 +468,9 @@ class VetoGate(WriteGate):
             pending.done(SPLIT)
         else:
             done = partial(self._on_result, pending)
-            self._node.submit(_with_verdict(pending), done, is_own=pending.request.is_own)
+            self._node.submit(pending.pack(), done, is_own=pending.request.is_own)
 
-    def _fail(self, request: _Request, done: Done, raised: Exception) -> None:
+    def _fail(self, request: ClientRequest, done: Done, raised: Exception) -> None:
         """Report an error. One request of a series must not make the others fail."""
         if isinstance(raised, MustSplit):
             done(_SPLIT_OUTCOMES)
@@ -501,7 +483,7 @@ class VetoGate(WriteGate):
         if _is_outdated(result):
             if pending.rounds < VETO_ROUNDS_MAX:
                 operation = pending.request.operation  # the original, before any rule rewrote it
-                request = _Request(operation, *_unpack(operation))
+                request = ClientRequest(operation, *_unpack(operation))
                 request = request._replace(is_handler=pending.request.is_handler)
                 self._evaluate(request, pending.done, pending.rounds + 1, pending.spent_s)
                 return
@@ -534,37 +516,6 @@ def _advance(pending: _PendingRequest, steps: Steps, time: TimeSlice) -> Evaluat
     time.left_s = end - now
     pending.spent_s += now - started
     return step
-
-
-def _with_verdict(pending: _PendingRequest) -> bytes:
-    """Pack a request, or its refusal, with the state that the verdict depends on. Hot path."""
-    request, version = pending.request, pending.rules.active.version
-    seen: dict[str, int] = {}
-    notes: list[tuple[str, ...]] = []
-    for verdict in pending.verdicts:
-        if (refusal := verdict.refusal) is not None:
-            if request.name not in WITH_EFFECTS:
-                if verdict.is_refused_for_listed_key and not pending.rounds:
-                    # A lagging node may list a key that is gone. By the next round it knows.
-                    version = _NO_VERSION
-                # The rejection holds whatever happens to the request's other keys.
-                key = refusal.about
-                cause = [(key, verdict.seen[key])] if key in verdict.seen else []
-                return _wrapped(request, [version, cause, [], REFUSE, refusal])
-            # None of the effects is applied, and the event becomes a dead letter with the reason.
-            # Its reads are checked first: if they are stale, the event runs again instead.
-            unit = request.args[EFFECTS][verdict.items[0].unit]
-            reads = [each for each in operations_of(unit)[:1] if each[0] == _READS]
-            replace_operations(unit, [*reads, [REFUSE, refusal]])
-        seen |= verdict.seen
-        notes += verdict.notes
-    del notes[VETO_NOTES_MAX:]
-    return _wrapped(request, [version, list(seen.items()), notes, request.name, request.args])
-
-
-def _wrapped(request: _Request, args: list[Any]) -> bytes:
-    """Pack `veto.judged [rules version, key revisions, warnings, name, args]` for a request."""
-    return pack(request.client_id, request.seq, WITH_VERDICT, args, request.actor, request.meta)
 
 
 def _share_keys(verdicts: list[VetoVerdict]) -> bool:

@@ -13,7 +13,7 @@ from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import EACH
 from cluster.core.machine.registry import OPERATIONS
 from cluster.features.vetoes import evaluation as veto_evaluation
-from cluster.features.vetoes import gate, proposed_changes, rule_calls
+from cluster.features.vetoes import gate, proposed_changes, rule_calls, verdict_packing
 from cluster.features.vetoes import operations as veto_operations
 from cluster.features.vetoes.key_states import KeyStates
 from cluster.features.vetoes.node_rules import NodeVetoRules, RequestReplyRunner
@@ -65,22 +65,22 @@ def unevaluated_requests_pass(patch: pytest.MonkeyPatch) -> None:
 
 def a_lagging_node_refuses_by_a_stale_key(patch: pytest.MonkeyPatch) -> None:
     """A refusal is proposed without the revision of its key."""
-    wrapped = gate._wrapped
+    wrapped = verdict_packing.wrap
 
     def without_key(request: Any, args: list[Any]) -> bytes:
         return wrapped(request, [args[0], [], *args[2:]] if args[3] == REFUSE else args)
 
-    patch.setattr(gate, "_wrapped", without_key)
+    patch.setattr(verdict_packing, "wrap", without_key)
 
 
 def a_lagging_node_refuses_by_a_stale_rule(patch: pytest.MonkeyPatch) -> None:
     """A refusal is proposed without the version of the rules."""
-    wrapped = gate._wrapped
+    wrapped = verdict_packing.wrap
 
     def without_version(request: Any, args: list[Any]) -> bytes:
         return wrapped(request, [None, *args[1:]] if args[3] == REFUSE and args[0] else args)
 
-    patch.setattr(gate, "_wrapped", without_version)
+    patch.setattr(verdict_packing, "wrap", without_version)
 
 
 def _overlooks(what: str, is_hidden: Callable[[str, int, ProposedItem], bool]) -> Plant:
@@ -128,7 +128,7 @@ def a_request_does_not_see_its_own_writes(patch: pytest.MonkeyPatch) -> None:
 
 def refused_effects_are_done(patch: pytest.MonkeyPatch) -> None:
     """Effects are applied although a rule refused them."""
-    patch.setattr(gate, "replace_operations", lambda unit, operations: None)
+    patch.setattr(verdict_packing, "replace_operations", lambda unit, operations: None)
 
 
 def a_costly_condition_is_true(patch: pytest.MonkeyPatch) -> None:
