@@ -157,9 +157,8 @@ class _Transaction:
         """Check what etcd checks before any write. `kv.store` suffices for a single plain put."""
         _, key, value, lease, _ = put
         apply = self._apply
-        if (value is None or lease is None) and kv_table.get_revisions(
-            apply, key.decode(), 0
-        ) is None:
+        needs_key = value is None or lease is None
+        if needs_key and kv_table.get_revisions(apply, key.decode(), 0) is None:
             raise _Rejected(_NOTHING_TO_KEEP)
         if lease is not None and lease < 0:
             raise _Rejected(Rejection("unknown_lease", "put: no lease has a negative id"))

@@ -98,9 +98,8 @@ def withdraw(apply: ApplyContext, member: Any, handlers: Any, revision: Any) -> 
         group = load_group(connection, group_name(name))
         if hook is None or group is None or registration.revision > revision:
             continue
-        if set(group_reads.members_of(connection, group.name)) <= {
-            member
-        }:  # it may still be leaving
+        members = set(group_reads.members_of(connection, group.name))
+        if members <= {member}:  # it may still be leaving
             worker_hooks.store(connection, hook._replace(withdrawn_token=group.token))
     return None
 
