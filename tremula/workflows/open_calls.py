@@ -14,6 +14,7 @@ from collections.abc import KeysView
 from enum import IntEnum, auto
 from math import inf
 
+from tremula.limits.workflows import CALLS_RESERVED_FOR_CLEANUP, CALLS_WAITING_MAX
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.entries import CANCELLED, ReplayEntry
 from tremula.workflows.runtimes.base import LoopEvent, LoopRuntime
@@ -78,6 +79,29 @@ class OpenCalls:
                 return call
             heapq.heappop(self._ended)
         return None
+
+    def hold_until(self) -> float | None:
+        """Return until when the run stays in memory for the outcomes of hooks, if it still does."""
+        until = max((call.hold_until for call in self[CallStage.WAITING]), default=-inf)
+        return until if until > self._runtime.now() else None
+
+    def within_wait_limit(self, new: list[JournaledCall]) -> list[JournaledCall]:
+        """Leave out the calls to hooks that must wait for others to end, or the run would fail."""
+        started = [*self[CallStage.WAITING], *self[CallStage.BUSY]] if new else []
+        free = CALLS_WAITING_MAX - sum(call.kind == "call" for call in started)
+        allowed = []
+        for call in new:
+            if call.kind != "call":
+                allowed.append(call)
+            elif free > (0 if call.is_cleanup else CALLS_RESERVED_FOR_CLEANUP):
+                allowed.append(call)
+                free -= 1
+        return allowed
+
+    def stop_cancellable_steps(self) -> None:
+        for call in self[CallStage.BUSY]:
+            if call.is_cancellable and call.running is not None:
+                call.running.stop()
 
 
 def is_new_cancellation(entry: ReplayEntry | None) -> bool:

@@ -17,6 +17,8 @@ The calls block, and the worker's task resumes them by these rules, of which the
    and then the attempt ends.
 4. If only waits are left, the pending timers are recorded, and the run is suspended.
 
+Only rule 1 applies while the function has no open call, or waits in `run.restart`.
+
 Between two decisions the tasks get a few rounds of the event loop to react. A function without
 tasks of its own needs only the last rule, so its other calls do not block.
 """
@@ -24,27 +26,26 @@ tasks of its own needs only the last rule, so its other calls do not block.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from enum import Enum, auto
 from math import inf
 from typing import Any, Final
 
 import outcome
 
-from tremula.limits.workflows import CALLS_RESERVED_FOR_CLEANUP, CALLS_WAITING_MAX
 from tremula.runtime.api.exceptions import Snooze
 from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.cancellation import Cancellation
 from tremula.workflows.entries import CANCELLED, WAITING, ReplayEntry
 from tremula.workflows.gathers import FailedGathers
-from tremula.workflows.hook_calls import HookCall
 from tremula.workflows.journal import Journal
 from tremula.workflows.left_steps import GRACE_S
-from tremula.workflows.open_calls import CallStage, OpenCalls, is_new_cancellation, order_of
+from tremula.workflows.open_calls import CallStage, OpenCalls, is_new_cancellation
 from tremula.workflows.orphans import Orphans
 from tremula.workflows.replay import INTERRUPTION_MARGIN_S
 from tremula.workflows.runtimes.base import LoopEvent, LoopRuntime, LoopTimer, TaskRole
 from tremula.workflows.scheduler import POLL_S, Scheduler
-from tremula.workflows.timers import SHORTEST_S, DueTimer, Timers
+from tremula.workflows.timers import SHORTEST_S, Timers
 from tremula.workflows.types import RunCancelled, Suspended
 from tremula.workflows.waits import withdraw
 
@@ -62,6 +63,13 @@ TIMER_WARNING: Final = (
     "this timer of asyncio or trio is not recorded: it does not wake a suspended run, and each"
     " replay waits for it again. Pass timeout= to the step or wait, or use run.sleep"
 )
+
+
+class Next(Enum):
+    """What the worker's task does after a rule has applied."""
+
+    DECIDE = auto()  # again, once the tasks have reacted
+    WAIT = auto()  # until a task or the cluster has news
 
 
 class TaskScheduler(Scheduler):
@@ -270,7 +278,7 @@ class TaskScheduler(Scheduler):
                     self._note_change(SETTLE_ROUNDS)
             elif self._has_news or self._runtime.now() >= self._polled_at + POLL_S:
                 await self._poll()
-            elif not await self._decide() and not self._has_news:
+            elif await self._decide() is Next.WAIT and not self._has_news:
                 await self._wait_for_change()
 
     async def _wait_for_change(self) -> None:
@@ -282,12 +290,7 @@ class TaskScheduler(Scheduler):
             self._is_watching = True
             self._runtime.start_helper(self._watch)
         poll_at = self._polled_at + POLL_S
-        await self._sleep_until(min(poll_at, self._hold_until() or poll_at))
-
-    def _hold_until(self) -> float | None:
-        """Return until when the run stays in memory for the outcomes of hooks, if it still does."""
-        until = max((call.hold_until for call in self._calls[CallStage.WAITING]), default=-inf)
-        return until if until > self._runtime.now() else None
+        await self._sleep_until(min(poll_at, self._calls.hold_until() or poll_at))
 
     async def _watch(self) -> None:
         await super()._watch()
@@ -316,143 +319,21 @@ class TaskScheduler(Scheduler):
         self._calls.move(call, stage)
         self._note_change(0)
 
-    async def _decide(self) -> bool:
-        """Apply the first rule that fits. Return False if there is nothing to do but wait."""
-        calls = self._calls
-        replay = self._replay
-        # Rule 1: hand over the next outcome, which is a timer, an interruption or an ended call.
-        if calls[CallStage.RETURNING]:
-            return False
-        if calls[CallStage.WITHDRAWING] and (self._settle() or await self._withdraw_calls()):
-            return True
-        self.note_expired_timers()
-        timer = self._timer_to_fire() if replay.timers else None
-        if timer is not None:
-            if not self._settle():  # a task may be about to cancel it
-                self._timers.fire(timer)
-                self._note_change(SETTLE_ROUNDS)
-            return True
-        if not calls.all and self._restart is None:
-            self._cancel_blocked_function()
-            return False
-        if self._cancellation.is_spreading:
-            self._stop_running_steps()
-        for call in calls[CallStage.INTERRUPTED]:
-            if self._journal.entries[call.name].position and replay.is_next(call.name):
-                return self._settle() or self._await_interruption(call)
-        ended = calls.first_ended()
-        if not replay.is_next(None if ended is None else ended.name) and self._settle():
-            return True  # a task may be on its way to an earlier entry
-        if ended is not None and not is_new_cancellation(ended.entry):
-            self._resume(ended, CallStage.RETURNING)
-            return True
-        if calls[CallStage.WITHDRAWING]:
-            return self._resume_withdrawn_call()
-        if ended is not None:
-            return await self._spread_cancellation(ended)
-        if self._restart is not None:
-            if not calls[CallStage.BUSY] or self._runtime.now() >= self._grace_ends_at:
-                self._restart.set()
-            return False
-        return await self._start_or_suspend()
-
-    async def _start_or_suspend(self) -> bool:
-        """Apply the other rules, once the function has received all outcomes."""
-        calls = self._calls
-        # Rule 2: cancel the branches that were left behind.
-        if abandoned := self._gathers.calls_to_abandon():
-            return await self._abandon(abandoned)
+    async def _decide(self) -> Next:
+        """Apply the first rule that fits. One that does not fit returns None."""
+        decision = (
+            await self._deliver_outcome()  # rule 1
+            or self._allow_restart()
+            or await self._abandon_hook_calls()  # rule 2
+        )
+        if decision is not None:
+            return decision
         orphans = self._find_orphans()
-        if orphans is not None and self._cancel_orphans(orphans):
-            return True
-        # Rule 3: record what is pending, and then start new calls.
-        startable = list(calls[CallStage.NEW]) if orphans is None else orphans.startable()
-        startable = self._within_wait_limit(startable)
-        is_active = self._result is None or startable or calls[CallStage.WAITING]
-        if is_active and self._has_unrecorded():
-            await self._record_pending()
-            return True
-        if startable and self._attempt.left_steps.are_running:
-            if calls[CallStage.BUSY]:
-                return False
-            await self.unwind_if_stuck()
-        for call in startable:
-            if not call.needs_other_process:
-                self._resume(call, CallStage.BUSY)
-        if calls[CallStage.BUSY]:
-            return False
-        if startable:  # they all need another process
-            raise await self._release()
-        # Rule 4: every call is blocked.
-        if self._hold_until() is not None:
-            return False
-        return self._settle() or await self._handle_idle()
-
-    def _within_wait_limit(self, new: list[JournaledCall]) -> list[JournaledCall]:
-        """Leave out the calls to hooks that must wait for others to end, or the run would fail."""
-        started = [*self._calls[CallStage.WAITING], *self._calls[CallStage.BUSY]] if new else []
-        free = CALLS_WAITING_MAX - sum(call.kind == "call" for call in started)
-        allowed = []
-        for call in new:
-            if call.kind != "call":
-                allowed.append(call)
-            elif free > (0 if call.is_cleanup else CALLS_RESERVED_FOR_CLEANUP):
-                allowed.append(call)
-                free -= 1
-        return allowed
-
-    async def _abandon(self, abandoned: list[HookCall]) -> bool:
-        """Let calls to hooks record that they fail. Return False if they are all doing so."""
-        if self._has_unrecorded():
-            await self._record_pending()
-            return True
-        blocked = [call for call in abandoned if call not in self._calls[CallStage.BUSY]]
-        for call in blocked:
-            call.is_abandoned = True
-            self._resume(call, CallStage.BUSY)
-        return bool(blocked)
-
-    async def _withdraw_calls(self) -> bool:
-        """Withdraw the cancelled calls to hooks, and resume those that have ended first.
-
-        Return False if that was done already.
-        """
-        has_changed = False
-        for call in list(self._calls[CallStage.WITHDRAWING]):
-            if call.kind != "call" or call.entry is None:
-                continue
-            if call.entry.state == WAITING:
-                await withdraw(self._journal, call.name)
-                has_changed = True
-            if call.entry.has_ended:
-                self._resume(call, CallStage.RETURNING)
-                has_changed = True
-        return has_changed
-
-    def _resume_withdrawn_call(self) -> bool:
-        """Let one cancellation propagate, unless a call to a hook is still being sent."""
-        if any(call.kind == "call" for call in self._calls[CallStage.BUSY]):
-            return False
-        self._resume(next(iter(self._calls[CallStage.WITHDRAWING])), CallStage.RETURNING)
-        return True
-
-    def _timer_to_fire(self) -> DueTimer | None:
-        """Return a recorded timer that is the next outcome."""
-        calls = self._calls
-        due = self._timers.first_due(calls[CallStage.INTERRUPTED])
-        if due is None:
-            return None
-        ended = calls.first_ended()
-        if ended is not None and order_of(self._journal.entries[ended.name]) < order_of(due.entry):
-            return None
-        if self._replay.has_arrived_at(due.entry):
-            return due
-        # The missing calls are still to come, or a deploy has removed them.
-        if not calls.all or calls[CallStage.NEW] or calls[CallStage.BUSY]:
-            return None
-        if any(self._replay.is_next(call.name) for call in calls[CallStage.INTERRUPTED]):
-            return None
-        return None if self._timers.has_unrecorded_before(due.timer) else due
+        return (
+            self._cancel_orphans(orphans)  # the rest of rule 2
+            or await self._start_calls(orphans)  # rule 3
+            or await self._suspend_if_idle()  # rule 4
+        )
 
     def _settle(self) -> bool:
         """Schedule more rounds of the loop, unless the tasks have had enough to become blocked.
@@ -473,12 +354,75 @@ class TaskScheduler(Scheduler):
         await self.interruptions.record()
         await self._journal.send_notes()
 
-    def _stop_running_steps(self) -> None:
-        for call in self._calls[CallStage.BUSY]:
-            if call.is_cancellable and call.running is not None:
-                call.running.stop()
+    # --- rule 1: the function receives one outcome at a time ---
 
-    async def _spread_cancellation(self, cancelled: JournaledCall) -> bool:
+    async def _deliver_outcome(self) -> Next | None:
+        if self._calls[CallStage.RETURNING]:
+            return Next.WAIT  # the previous outcome is still on its way
+        if self._calls[CallStage.WITHDRAWING] and (self._settle() or await self._withdraw_calls()):
+            return Next.DECIDE
+        return self._deliver_timer() or await self._deliver_to_call()
+
+    async def _withdraw_calls(self) -> bool:
+        """Withdraw the cancelled calls to hooks, and resume those that have ended first.
+
+        Return False if that was done already.
+        """
+        has_changed = False
+        for call in list(self._calls[CallStage.WITHDRAWING]):
+            if call.kind != "call" or call.entry is None:
+                continue
+            if call.entry.state == WAITING:
+                await withdraw(self._journal, call.name)
+                has_changed = True
+            if call.entry.has_ended:
+                self._resume(call, CallStage.RETURNING)
+                has_changed = True
+        return has_changed
+
+    def _deliver_timer(self) -> Next | None:
+        """Fire a recorded timer that is the next outcome."""
+        self.note_expired_timers()
+        timer = self._timers.next_outcome(self._calls) if self._replay.timers else None
+        if timer is None:
+            return None
+        if not self._settle():  # a task may be about to cancel it
+            self._timers.fire(timer)
+            self._note_change(SETTLE_ROUNDS)
+        return Next.DECIDE
+
+    async def _deliver_to_call(self) -> Next | None:
+        """Repeat the recorded interruption that is due, or else resume a call with its outcome."""
+        if not self._calls.all and self._restart is None:
+            self._cancel_blocked_function()
+            return Next.WAIT
+        if self._cancellation.is_spreading:
+            self._calls.stop_cancellable_steps()
+        for call in self._calls[CallStage.INTERRUPTED]:
+            if self._journal.entries[call.name].position and self._replay.is_next(call.name):
+                return Next.DECIDE if self._settle() else self._await_interruption(call)
+        return await self._resume_next_call()
+
+    async def _resume_next_call(self) -> Next | None:
+        """Results come first, then the function's own cancellations, and last that of the run."""
+        ended = self._calls.first_ended()
+        if not self._replay.is_next(None if ended is None else ended.name) and self._settle():
+            return Next.DECIDE  # a task may be on its way to an earlier entry
+        if ended is not None and not is_new_cancellation(ended.entry):
+            self._resume(ended, CallStage.RETURNING)
+            return Next.DECIDE
+        if self._calls[CallStage.WITHDRAWING]:
+            return self._resume_withdrawn_call()
+        return None if ended is None else await self._spread_cancellation(ended)
+
+    def _resume_withdrawn_call(self) -> Next:
+        """Let one cancellation propagate, unless a call to a hook is still being sent."""
+        if any(call.kind == "call" for call in self._calls[CallStage.BUSY]):
+            return Next.WAIT
+        self._resume(next(iter(self._calls[CallStage.WITHDRAWING])), CallStage.RETURNING)
+        return Next.DECIDE
+
+    async def _spread_cancellation(self, cancelled: JournaledCall) -> Next:
         """Raise a cancellation only once every branch has it, or a task group would hide it."""
         calls = self._calls
         if self._cancellation.is_spreading:
@@ -486,15 +430,15 @@ class TaskScheduler(Scheduler):
                 if not call.is_cleanup:
                     self._resume(call, CallStage.BUSY)
             if any(not call.is_cleanup for call in calls[CallStage.BUSY]):
-                return False
+                return Next.WAIT
             if calls[CallStage.WAITING]:
                 changed_at = self._changed_at
                 waiting = len(calls[CallStage.WAITING])
                 await self._poll()
                 if len(calls[CallStage.WAITING]) != waiting or self._changed_at != changed_at:
-                    return True
+                    return Next.DECIDE
         self._resume(cancelled, CallStage.RETURNING)
-        return True
+        return Next.DECIDE
 
     def _cancel_blocked_function(self) -> None:
         """Raise a cancellation that has ended only background tasks, on whose event or queue the
@@ -504,20 +448,44 @@ class TaskScheduler(Scheduler):
             self._cancellation.on_raised(root)
             self._runtime.raise_in_root(RunCancelled())
 
-    def _await_interruption(self, call: JournaledCall) -> bool:
+    def _await_interruption(self, call: JournaledCall) -> Next:
         """Wait for the cancellation of a task for as long as it took the first time."""
         if self._role_of(call) is TaskRole.ORPHAN:
             self._cancel(call)
-            return True
+            return Next.DECIDE
         if self._runtime.next_timer() is not None:
             self._journal.warn(call.name, TIMER_WARNING)
         entry = self._journal.entries[call.name]
         took_ms = entry.interrupted_after_ms or (entry.ended_ms or 0) - entry.started_ms
         took_ms = max(0, took_ms - self._replay.skipped_ms())
         if self._runtime.now() < self._changed_at + took_ms / 1000 + INTERRUPTION_MARGIN_S:
-            return False
+            return Next.WAIT
         self._resume(call, CallStage.BUSY)
-        return True
+        return Next.DECIDE
+
+    def _allow_restart(self) -> Next | None:
+        """Resume `run.restart` once no step is running, or their grace period has ended."""
+        if self._restart is None:
+            return None
+        if not self._calls[CallStage.BUSY] or self._runtime.now() >= self._grace_ends_at:
+            self._restart.set()
+        return Next.WAIT
+
+    # --- rule 2: branches that were left behind are cancelled ---
+
+    async def _abandon_hook_calls(self) -> Next | None:
+        """Let their calls to hooks record that they fail, and wait until all have done so."""
+        abandoned = self._gathers.calls_to_abandon()
+        if not abandoned:
+            return None
+        if self._has_unrecorded():
+            await self._record_pending()
+            return Next.DECIDE
+        blocked = [call for call in abandoned if call not in self._calls[CallStage.BUSY]]
+        for call in blocked:
+            call.is_abandoned = True
+            self._resume(call, CallStage.BUSY)
+        return Next.DECIDE if blocked else Next.WAIT
 
     def _role_of(self, call: JournaledCall) -> TaskRole:
         return self._runtime.role_of(call.task) if self._result is None else TaskRole.ORPHAN
@@ -530,25 +498,62 @@ class TaskScheduler(Scheduler):
         roles = {call: self._role_of(call) for call in self._calls.all}
         return Orphans(self._calls, roles, self._runtime)
 
-    def _cancel_orphans(self, orphans: Orphans) -> bool:
-        """Return False if none can be cancelled yet."""
+    def _cancel_orphans(self, orphans: Orphans | None) -> Next | None:
+        if orphans is None:
+            return None
         is_overdue = self._result is not None and self._runtime.now() >= self._grace_ends_at
         cancellable = orphans.cancellable(is_overdue=is_overdue)
         for call in cancellable:
             if call.running is not None:
                 call.running.should_stop = True
             self._cancel(call)
-        return bool(cancellable)
+        return Next.DECIDE if cancellable else None
 
     def _cancel(self, call: JournaledCall) -> None:
         self._runtime.cancel(call.task)
         self._note_change(RESULT_ROUNDS)
 
-    async def _handle_idle(self) -> bool:
-        """Suspend a run whose calls are all blocked, unless a timer is about to unblock one."""
+    # --- rule 3: new calls start ---
+
+    async def _start_calls(self, orphans: Orphans | None) -> Next | None:
+        """Record what is pending, start new calls, and wait while any call is busy."""
+        calls = self._calls
+        startable = list(calls[CallStage.NEW]) if orphans is None else orphans.startable()
+        startable = calls.within_wait_limit(startable)
+        is_active = self._result is None or startable or calls[CallStage.WAITING]
+        if is_active and self._has_unrecorded():
+            await self._record_pending()
+            return Next.DECIDE
+        if startable and self._attempt.left_steps.are_running:
+            if calls[CallStage.BUSY]:
+                return Next.WAIT
+            await self.unwind_if_stuck()
+        for call in startable:
+            if not call.needs_other_process:
+                self._resume(call, CallStage.BUSY)
+        if calls[CallStage.BUSY]:
+            return Next.WAIT
+        if startable:  # they all need another process
+            raise await self._release()
+        return None
+
+    # --- rule 4: the run is suspended ---
+
+    async def _suspend_if_idle(self) -> Next:
+        """Every call is blocked. Keep the run in memory only if that may be about to change."""
+        if self._calls.hold_until() is not None:
+            return Next.WAIT
+        if self._settle():
+            return Next.DECIDE
+        if self._calls[CallStage.WAITING]:
+            return await self._suspend_unless_timer_is_near()
+        for call in list(self._calls[CallStage.INTERRUPTED]):
+            if self._await_interruption(call) is Next.DECIDE:
+                return Next.DECIDE
+        return Next.WAIT
+
+    async def _suspend_unless_timer_is_near(self) -> Next:
         waiting = list(self._calls[CallStage.WAITING])
-        if not waiting:
-            return any(map(self._await_interruption, list(self._calls[CallStage.INTERRUPTED])))
         timers = self._runtime.pending_timers()
         volatile = [timer.due_at for timer in timers if not self._timers.is_durable(timer)]
         if volatile:
@@ -558,9 +563,9 @@ class TaskScheduler(Scheduler):
             has_children = any(call.kind == "children" for call in waiting)
             hold_s = SHORTEST_S if has_children else TIMER_HOLD_S
             if min(volatile) <= self._changed_at + hold_s:
-                return self._journal.has_notes
+                return Next.DECIDE if self._journal.has_notes else Next.WAIT
         if await self._has_timer_just_fired():
-            return True
+            return Next.DECIDE
         self._replay.has_branches |= bool(timers)  # if one fires meanwhile, nothing may start
         await self._timers.record_pending(dict.fromkeys(timers + self._runtime.pending_timers()))
         if any(call.running is not None for call in self._calls[CallStage.NEW]):

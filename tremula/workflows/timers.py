@@ -10,7 +10,7 @@ fires with no call of the run since the previous one; their limit keeps a pollin
 the journal.
 
 The scheduler calls `add` for each timer that the function sets, and `record_pending` before it
-suspends the run. In a replay, it calls `first_due` and `fire`.
+suspends the run. In a replay, it calls `next_outcome` and `fire`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tremula.limits.workflows import ENTRIES_WAITING_MAX, JOURNAL_ENTRIES_MAX
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.entries import COMPLETED, TIMER_PREFIX, WAITING, ReplayEntry
 from tremula.workflows.journal import Journal
-from tremula.workflows.open_calls import order_of
+from tremula.workflows.open_calls import CallStage, OpenCalls, order_of
 from tremula.workflows.runtimes.base import LoopRuntime, LoopTimer
 from tremula.workflows.waits import SleepCall
 
@@ -93,7 +93,25 @@ class Timers:
         entries = self._journal.entries
         return [name for name in self._journal.replay.timers if entries[name].state == WAITING]
 
-    def first_due(self, interrupted: Iterable[JournaledCall]) -> DueTimer | None:
+    def next_outcome(self, calls: OpenCalls) -> DueTimer | None:
+        """Return a recorded timer that is the next outcome."""
+        replay = self._journal.replay
+        due = self._first_due(calls[CallStage.INTERRUPTED])
+        if due is None:
+            return None
+        ended = calls.first_ended()
+        if ended is not None and order_of(self._journal.entries[ended.name]) < order_of(due.entry):
+            return None
+        if replay.has_arrived_at(due.entry):
+            return due
+        # The missing calls are still to come, or a deploy has removed them.
+        if not calls.all or calls[CallStage.NEW] or calls[CallStage.BUSY]:
+            return None
+        if any(replay.is_next(call.name) for call in calls[CallStage.INTERRUPTED]):
+            return None
+        return None if self._has_unrecorded_before(due.timer) else due
+
+    def _first_due(self, interrupted: Iterable[JournaledCall]) -> DueTimer | None:
         """Return the timer to fire next, given the calls that wait for their interruption."""
         replay = self._journal.replay
         due = self._due()
@@ -108,7 +126,7 @@ class Timers:
         """Check whether a timer has yet to fire that was due before an entry ended."""
         return any(order_of(each.entry) < order_of(entry) for each in self._due())
 
-    def has_unrecorded_before(self, timer: LoopTimer | None) -> bool:
+    def _has_unrecorded_before(self, timer: LoopTimer | None) -> bool:
         due_at = inf if timer is None else timer.due_at
         return any(each.due_at < due_at for each in self._unrecorded())
 
