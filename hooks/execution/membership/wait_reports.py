@@ -1,7 +1,10 @@
 """Tell the cluster why the keys of this member's handlers wait long.
 
-One log entry carries the changes of all handlers. New reasons are sent at the next check, and new
-counts once a minute. Nothing is sent while nothing changes.
+One log entry carries the changes of all handlers. Nothing is sent while nothing changes.
+
+- A regular check runs every `CHECK_MS`, and sends new reasons.
+- Once a minute, starting with the first, a regular check also sends new counts.
+- Before the first, a new member makes early checks, because its predecessor's reports are gone.
 """
 
 from collections import deque
@@ -23,34 +26,52 @@ from hooks.replicated.long_waits import Wait
 from pubsub.log import revision_at_or_after
 
 CHECK_MS: Final = 5_000
-_CHECKS_PER_REFRESH: Final = 12
-_EARLY_CHECKS: Final = 5  # in the first interval: the reports of a predecessor have left with it
+_CHECKS_PER_REFRESH: Final = 12  # of the counts
+_EARLY_CHECKS: Final = 4
+_EARLY_CHECK_MS: Final = 1_000
 
 
 async def report_waits(
     port: ClusterPort, member: str, lanes: Lanes, runners: Mapping[HandlerType, Runner]
 ) -> None:
     """Keep `Lane.long_waits`, and the cluster's copy of it, up to date until cancelled."""
-    revisions = deque[int](maxlen=1 + LONG_MS // CHECK_MS)  # of the log, at the last checks
-    for number in count(1 - _EARLY_CHECKS):
-        await trio.sleep(CHECK_MS / 1000 / (1 if number > 0 else _EARLY_CHECKS))
-        if number >= 0:
-            revisions.append(port.revision)
+    revisions = deque[int](maxlen=1 + LONG_MS // CHECK_MS)  # of the log, at the last regular checks
+
+    async def check(*, with_counts: bool) -> None:
         checked = list(lanes.by_name.values())
-        for lane in checked:
-            pause = _pause_of(port, lane)
-            if not lane.work.has_events:
-                lane.long_waits = pause
-                continue
-            runner = runners.get(lane.definition.type)
-            awaits_shutdown = runner is not None and runner.awaits_shutdown(lane.definition)
-            old_revision = _old_revision(port, revisions)
-            lane.long_waits = pause + summarize(
-                lane.work, port.monotonic_ms(), old_revision, awaits_shutdown=awaits_shutdown
-            )
-            await trio.lowlevel.checkpoint()
+        await _update(port, checked, runners, revisions)
         if checked and port.entry_version >= long_waits.SINCE:
-            await _send(port, member, checked, with_counts=number % _CHECKS_PER_REFRESH == 0)
+            await _send(port, member, checked, with_counts=with_counts)
+
+    await trio.sleep(_EARLY_CHECK_MS / 1000)
+    for _ in range(_EARLY_CHECKS):
+        await check(with_counts=False)
+        await trio.sleep(_EARLY_CHECK_MS / 1000)
+    for number in count():
+        revisions.append(port.revision)
+        await check(with_counts=number % _CHECKS_PER_REFRESH == 0)
+        await trio.sleep(CHECK_MS / 1000)
+
+
+async def _update(
+    port: ClusterPort,
+    lanes: Sequence[Lane],
+    runners: Mapping[HandlerType, Runner],
+    revisions: deque[int],
+) -> None:
+    """Set `long_waits` in each lane."""
+    for lane in lanes:
+        pause = _pause_of(port, lane)
+        if not lane.work.has_events:
+            lane.long_waits = pause
+            continue
+        runner = runners.get(lane.definition.type)
+        awaits_shutdown = runner is not None and runner.awaits_shutdown(lane.definition)
+        old_revision = _old_revision(port, revisions)
+        lane.long_waits = pause + summarize(
+            lane.work, port.monotonic_ms(), old_revision, awaits_shutdown=awaits_shutdown
+        )
+        await trio.lowlevel.checkpoint()
 
 
 def _pause_of(port: ClusterPort, lane: Lane) -> list[Wait]:
