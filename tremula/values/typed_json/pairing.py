@@ -18,6 +18,7 @@ from typing import Any
 from tremula.values import hazards
 from tremula.values.typed_json import models
 from tremula.values.typed_json.encoding import COLLECTIONS
+from tremula.values.typed_json.pairs import Objects, Pairs
 from tremula.values.typed_json.records import is_model
 from tremula.values.typed_json.shapes import ClassSchema, item_at, schema_of
 from tremula.values.typed_json.tracing import Trace
@@ -31,16 +32,27 @@ from tremula.values.typed_json.trees import (
 
 
 class Pairing:
-    """Sets `stored` and `shape` in the nodes of a tree."""
+    """One search in one tree, which it does not change. Call either `pair` or `complete`."""
 
     def __init__(self, *, is_read: bool) -> None:
         self._is_read = is_read
-        self.contested: set[int] = set()  # the objects from which unpaired records may come
-        self.has_guessed = False
-        self._claimed: set[int] = set()  # the objects whose records are known
+        self._pairs = Pairs()
         self._contents = Contents(ignores_defaults=is_read)
 
-    def pair(self, node: Node, data: Any, schema: ClassSchema | None = None) -> None:
+    def pair(self, tree: Node, data: Any) -> Pairs:
+        """Return the object in `data` of each record."""
+        self._pair(tree, data, None)
+        return self._pairs
+
+    def complete(self, tree: Node, decoded: Objects) -> Pairs:
+        """Return the pairs of the decoded records, and those that follow for the others."""
+        for record, data in decoded.items():
+            self._pairs.claim(record, data)
+        for record in nearest_records(tree).values():
+            self._pair_by_content(record, self._pairs.objects.get(record), None)
+        return self._pairs
+
+    def _pair(self, node: Node, data: Any, schema: ClassSchema | None) -> None:
         """Pair a node with its JSON. `schema` is that of the model around it."""
         if is_model(type(node.value)):
             schema = schema_of(type(node.value))
@@ -49,14 +61,8 @@ class Pairing:
                 self._pair_by_twin(node, data)
                 self._pair_by_content(node, data, schema)
                 return
-        for part, item in _enter(node, data, schema):
-            self.pair(part, item, schema)
-
-    def complete(self, tree: Node) -> None:
-        """Pair the remaining records of a tree in which the decoded ones are paired."""
-        self._claimed = {id(node.stored) for node in tree.walk()}
-        for node in nearest_records(tree).values():
-            self._pair_by_content(node, node.stored, None)
+        for part, item in _enter(node, data, schema, self._pairs):
+            self._pair(part, item, schema)
 
     def _pair_by_twin(self, model: Node, data: Any) -> None:
         claims: dict[int, list[Node]] = defaultdict(list)
@@ -73,9 +79,8 @@ class Pairing:
             return
         for number, nodes in claims.items():
             if all(each.value is nodes[0].value for each in nodes):  # or else some are copies
-                self._claimed.add(id(objects[number]))
                 for each in nodes:
-                    each.stored = objects[number]
+                    self._pairs.claim(each, objects[number])
 
     def _note_varying(self, twin: Node, other_twin: Node) -> None:
         """Find the fields that get a random value or the time, which comparisons must ignore."""
@@ -91,20 +96,20 @@ class Pairing:
         kind = type(node.value)
         if "__pydantic_core_schema__" in vars(kind) and not (schema and schema.of_record(kind)):
             schema = schema_of(kind)
-        _enter(node, data, schema)
+        pairs = self._pairs
+        _enter(node, data, schema, pairs)
         if data is None or not node.parts:
             return
-        trace = Trace(node, data, schema, self._claimed)
+        trace = Trace(node, data, schema, pairs)
         guesses = {} if hazards.is_strict() else trace.guesses
-        self.has_guessed |= bool(guesses)
+        pairs.has_guessed |= bool(guesses)
         for record, stored in (trace.pairs | guesses).items():
-            record.stored = stored
-            record.is_paired_by_content = True
-            self._claimed.add(id(stored))
-        if any(each.stored is None for each in trace.untraced()):
-            self.contested.update(map(id, trace.free_objects()))
+            pairs.claim(record, stored)
+            pairs.by_content.add(record)
+        if any(each not in pairs.objects for each in trace.untraced()):
+            pairs.contested += trace.free_objects()
         for record in records_inside(node).values():
-            self._pair_by_content(record, record.stored, schema)
+            self._pair_by_content(record, pairs.objects.get(record), schema)
 
     def _claim_numbers(self, node: Node, twin: Node, claims: dict[int, list[Node]]) -> None:
         number = getattr(twin.value, models.NUMBER, None)
@@ -120,12 +125,18 @@ class Pairing:
             self._claim_numbers(node.parts[step], others[step], claims)
 
 
-def guess_by_position(node: Node, data: Any, schema: ClassSchema) -> None:
+def guess_by_position(tree: Node, data: Any, schema: ClassSchema) -> Pairs:
     """Pair without running users' functions, which is good enough only for a log line."""
-    if is_model(type(node.value)):
-        schema = schema_of(type(node.value))
-    for part, item in _enter(node, data, schema):
-        guess_by_position(part, item, schema)
+    pairs = Pairs()
+
+    def visit(node: Node, data: Any, schema: ClassSchema) -> None:
+        if is_model(type(node.value)):
+            schema = schema_of(type(node.value))
+        for part, item in _enter(node, data, schema, pairs):
+            visit(part, item, schema)
+
+    visit(tree, data, schema)
+    return pairs
 
 
 def _by_number(twin: Node) -> dict[int, Node]:
@@ -133,15 +144,18 @@ def _by_number(twin: Node) -> dict[int, Node]:
     return {getattr(node.value, models.NUMBER): node for node in nodes}
 
 
-def _enter(node: Node, data: Any, schema: ClassSchema | None) -> list[tuple[Node, Any]]:
-    """Pair one node with its JSON, and return its parts with the JSON in their positions."""
+def _enter(
+    node: Node, data: Any, schema: ClassSchema | None, pairs: Pairs
+) -> list[tuple[Node, Any]]:
+    """Add one node to `pairs`, and return its parts with the JSON in their positions."""
     value = node.value
     items: Mapping[Any, Any] = {}
     if node.is_record and isinstance(data, dict):
-        node.stored = items = data
-        node.shape = schema.of_record(type(value)) if schema else None
-        if node.parts and node.shape and node.shape.has_aliases:
-            paths = models.Translator().locate(data, node.shape)
+        shape = schema.of_record(type(value)) if schema else None
+        pairs.objects[node] = items = data
+        pairs.shapes[node] = shape
+        if node.parts and shape and shape.has_aliases:
+            paths = models.Translator().locate(data, shape)
             items = {name: item_at(data, path) for name, path in paths.items()}
     elif models.is_root(value):
         items = {"root": data}

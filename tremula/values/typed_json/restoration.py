@@ -56,9 +56,9 @@ class Restoration:
         self._present = {id(node.value) for node in tree.walk()}
         self._kept: set[int] = set()
         self._new_classes: set[type] = set()
-        pairing = Pairing(is_read=False)
-        pairing.pair(tree, data)
-        self.has_guessed = pairing.has_guessed  # where a serializer has put a record
+        pairs = Pairing(is_read=False).pair(tree, data)
+        self._objects = pairs.objects
+        self.has_guessed = pairs.has_guessed  # where a serializer has put a record
         self._visit(tree, reads[-1].tree if reads else None)
         if reads and self._new_classes:
             used = [read for read in reads if id(read.tree.value) in self._kept]
@@ -68,9 +68,10 @@ class Restoration:
         if replaced and id(replaced.value) in self._present:
             replaced = None
         if replaced and not is_like(node.value, replaced.value):
-            if node.stored is not None:
+            stored = self._objects.get(node)
+            if stored is not None:
                 self.dropped += [
-                    name for name in self._names_lost_with(replaced) if name[1] not in node.stored
+                    name for name in self._names_lost_with(replaced) if name[1] not in stored
                 ]
             replaced = None
         original = self._read.get(id(node.value), replaced)
@@ -87,14 +88,15 @@ class Restoration:
             self._visit(part, earlier.get(step))
 
     def _add(self, node: Node, unknown: Unknown) -> None:
-        if node.stored is None:
+        stored = self._objects.get(node)
+        if stored is None:
             self.dropped += unknown.names()
             return
         kind = type(unknown.record)
         is_inherited = unknown.is_inherited or unknown.record is not node.value
         for name, item in unknown.fields.items():
-            if name not in node.stored:
-                self.additions.append(Addition((kind, name), item, node.stored, is_inherited))
+            if name not in stored:
+                self.additions.append(Addition((kind, name), item, stored, is_inherited))
 
     def _match_items(self, new: Node, old: Node) -> dict[int, Node]:
         """Return the item that each new one is a copy of. Its index would not survive a removal."""

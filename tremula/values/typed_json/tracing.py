@@ -16,10 +16,9 @@ from typing import Any, Final
 from tremula.values.typed_json import models
 from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS, encode
 from tremula.values.typed_json.evidence import Row, match
+from tremula.values.typed_json.pairs import Objects, Pairs
 from tremula.values.typed_json.shapes import MISSING, ClassSchema, Path, item_at, schema_of
 from tremula.values.typed_json.trees import Node, key_name, members_of, nearest_records
-
-Objects = dict[Node, dict[str, Any]]  # the stored object of each record
 
 # The names of columns that are no fields.
 _KEY: Final = "key"
@@ -30,26 +29,27 @@ _IN_LIST: Final = "*"  # stands for any index, since a list may have been sorted
 class Trace:
     """Finds the objects of the unpaired records in the fields of one paired record."""
 
-    def __init__(self, holder: Node, data: Any, schema: ClassSchema | None, claimed: set[int]):
-        """`claimed` has the identities of the objects whose records are known."""
+    def __init__(self, holder: Node, data: Any, schema: ClassSchema | None, known: Pairs) -> None:
         self.pairs: Objects = {}
         self.guesses: Objects = {}
         self._schema = schema
+        self._known = known
         self._candidates: dict[int, dict[str, Any]] = {}  # the objects that are still free
         self._records: list[Node] = []
         self._keys: dict[int, str] = {}  # of the nodes and objects in dicts, by identity
         self._compared_with: dict[Node, frozenset[int]] = {}  # the objects beside each guess
         fields: dict[Node, Any] = {}
         for name, part in holder.parts.items():
-            unpaired = {path: n for path, n in nearest_records(part).items() if n.stored is None}
+            records = nearest_records(part)
+            unpaired = {path: n for path, n in records.items() if n not in known.objects}
             if not unpaired:
                 continue
             self._records += unpaired.values()
-            item = fields[part] = item_at(data, _locate(holder, data, name))
-            sources = [item] if item is not MISSING else _unknown_items(holder, name)
+            item = fields[part] = item_at(data, _locate(holder, data, name, known))
+            sources = [item] if item is not MISSING else _unknown_items(holder, name, known)
             for depth in set(map(len, unpaired)):
                 found = _objects_at(sources, depth + 1)
-                self._candidates |= {id(each): each for each in found if id(each) not in claimed}
+                self._candidates |= {id(each): each for each in found if not known.is_claimed(each)}
         if self._candidates:
             direct = {part: item for part, item in fields.items() if part.is_record}
             self._compare(list(direct), self._candidates_in([*direct.values()]), direct)
@@ -76,13 +76,12 @@ class Trace:
             self._keys |= {id(item): key for key, item in data.items()}
         records = nearest_records(container).values()
         places: Objects | None = dict(_nested_places(container, data))
+        known = self._known.objects
         if isinstance(container.value, set | frozenset):
             places = None
-        elif places and any(
-            n.stored is not None and n.stored is not places.get(n) for n in records
-        ):
+        elif places and any(n in known and known[n] is not places.get(n) for n in records):
             places = {}  # a known record has left its place, so the others have none to keep
-        unpaired = [each for each in records if each.stored is None]
+        unpaired = [each for each in records if each not in known]
         self._compare(unpaired, self._candidates_in([data]), places)
 
     def _candidates_in(self, data: Any) -> list[Any]:
@@ -227,17 +226,20 @@ def _nested_places(container: Node, data: Any) -> Iterator[tuple[Node, Any]]:
             yield from _nested_places(part, item)
 
 
-def _locate(holder: Node, data: Any, name: str) -> Path:
+def _locate(holder: Node, data: Any, name: str, known: Pairs) -> Path:
     if not holder.is_record:  # a RootModel
         return ()
-    return (holder.shape and holder.shape.locate(data).get(name)) or (name,)
+    shape = known.shapes.get(holder)
+    return (shape and shape.locate(data).get(name)) or (name,)
 
 
-def _unknown_items(holder: Node, name: str) -> list[Any]:
+def _unknown_items(holder: Node, name: str, known: Pairs) -> list[Any]:
     """Return the stored values from which a validator may have made a field that is not stored."""
-    if not (holder.stored and holder.shape) or name in holder.defaulted:
+    stored = known.objects.get(holder)
+    shape = known.shapes.get(holder)
+    if not (stored and shape) or name in holder.defaulted:
         return []
-    return [item for key, item in holder.stored.items() if key not in holder.shape.known_names]
+    return [item for key, item in stored.items() if key not in shape.known_names]
 
 
 def _objects_at(data: Any, depth: int) -> Iterator[dict[str, Any]]:

@@ -11,7 +11,7 @@ from typing import Any, Final
 from tremula.values.typed_json import models
 from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS, encode, encode_key
 from tremula.values.typed_json.records import has_equality, is_model, stored_fields
-from tremula.values.typed_json.shapes import Path, Shape
+from tremula.values.typed_json.shapes import Path
 
 _CONTAINERS: Final = (*COLLECTIONS, Mapping)
 
@@ -26,9 +26,6 @@ class Node:
     parts: dict[Any, Node] = field(default_factory=dict)  # the members that are not scalars
     defaulted: Collection[str] = ()  # the fields that a model was not given
     extra: Collection[str] = ()  # the undeclared fields that a model has kept
-    stored: dict[str, Any] | None = None  # the JSON object of a record, once it is paired
-    shape: Shape | None = None  # the names in that object, if pydantic has chosen them
-    is_paired_by_content: bool = False  # so a function may have made it from another object
 
     def walk(self) -> list[Node]:
         nodes = [self]

@@ -129,24 +129,25 @@ class Finder:
         """Handle a `__post_init__` that has replaced decoded records with its own."""
         stored = {id(record): data for record, data in self._decoded}
         nodes = [node for node in tree.walk() if node.is_record]
-        for node in nodes:
-            node.stored = stored.get(id(node.value))
-        made = [node for node in nodes if node.stored is None]
-        if not made:
+        decoded = {node: data for node in nodes if (data := stored.get(id(node.value))) is not None}
+        if len(decoded) == len(nodes):
             return
-        pairing = Pairing(is_read=True)
-        pairing.complete(tree)
-        self._has_guessed |= pairing.has_guessed
+        pairs = Pairing(is_read=True).complete(tree, decoded)
+        self._has_guessed |= pairs.has_guessed
         readers = self._readers()
+        untraced = set()
         for node in nodes:
-            readers.pop(id(node.stored), None)
-            if node.stored is not None and node.is_paired_by_content:
-                self._note(node.value, node.stored, node.shape, node.extra, is_inherited=True)
-        untraced = {type(node.value) for node in made if node.stored is None}
-        self._is_incomplete |= self._has_converted and bool(pairing.contested)
+            data = pairs.objects.get(node)
+            readers.pop(id(data), None)
+            if data is None:
+                untraced.add(type(node.value))
+            elif node in pairs.by_content:
+                self._note(node.value, data, pairs.shapes.get(node), node.extra, is_inherited=True)
+        contested = set(map(id, pairs.contested))
+        self._is_incomplete |= self._has_converted and bool(contested)
         for source, reader in readers.items():
             if lost := self._unknown.get(reader):
-                self._is_incomplete |= source in pairing.contested or type(lost.record) in untraced
+                self._is_incomplete |= source in contested or type(lost.record) in untraced
 
     def _on_record(self, record: Any, data: Any, shape: Shape | None) -> None:
         """Hot path."""
@@ -169,22 +170,21 @@ class Finder:
             self._note_model(tree, data)
         elif Counter(_names_held(tree, schema)) != Counter(_names_held(tree_of(data), schema)):
             self._postponed.append((tree, data))
-            self._likely_names += _likely_names(tree_of(record), data, schema)
+            self._likely_names += _likely_names(tree, data, schema)
 
     def _note_model(self, tree: Node, data: Any) -> None:
-        pairing = Pairing(is_read=True)
-        pairing.pair(tree, data)
-        self._has_guessed |= pairing.has_guessed
+        pairs = Pairing(is_read=True).pair(tree, data)
+        self._has_guessed |= pairs.has_guessed
         nodes = [node for node in tree.walk() if node.is_record]
         for node in nodes:
-            if node.stored is not None:
-                self._decoded.append((node.value, node.stored))
-                self._note(
-                    node.value, node.stored, node.shape, node.extra, node.is_paired_by_content
-                )
+            stored = pairs.objects.get(node)
+            if stored is not None:
+                self._decoded.append((node.value, stored))
+                is_inherited = node in pairs.by_content
+                self._note(node.value, stored, pairs.shapes.get(node), node.extra, is_inherited)
         suspects = schema_of(type(tree.value)).root.with_unknown(data)
-        paired = {id(node.stored) for node in nodes}
-        if any(node.stored is None for node in nodes) and not paired.issuperset(map(id, suspects)):
+        paired = set(map(id, pairs.objects.values()))
+        if len(pairs.objects) < len(nodes) and not paired.issuperset(map(id, suspects)):
             self._is_incomplete = True
 
     def _note(
@@ -264,9 +264,10 @@ def _copy_json(data: Any) -> Any:
 
 
 def _likely_names(model: Node, data: Any, schema: ClassSchema) -> Iterator[FieldName]:
-    guess_by_position(model, data, schema)
+    pairs = guess_by_position(model, data, schema)
     for node in model.walk():
-        for name in sorted(_unknown_names(node.value, node.stored or {}, node.shape, node.extra)):
+        stored = pairs.objects.get(node, {})
+        for name in sorted(_unknown_names(node.value, stored, pairs.shapes.get(node), node.extra)):
             yield type(node.value), name
 
 
