@@ -215,6 +215,18 @@ def _dependencies(module: str) -> set[str]:
     return found & modules.keys()
 
 
+def _loaded_by_name(module: str) -> set[str]:
+    """Return our modules that a module passes to `import_module` as a literal."""
+    calls = [node for node in _nodes(_modules()[module]) if isinstance(node, ast.Call)]
+    names = {
+        call.args[0].value
+        for call in calls
+        if call.args and isinstance(call.args[0], ast.Constant)
+        if ast.unparse(call.func) in ("import_module", "importlib.import_module")
+    }
+    return _modules().keys() & names
+
+
 def _io_imports(path: Path) -> set[str]:
     modules = (module.removeprefix("tremula.lazy_imports.") for module in _imports(path))
     libraries = {module.partition(".")[0] for module in modules}
@@ -242,8 +254,10 @@ def test_top_level_packages_export_only_modules() -> None:
 
 
 def test_there_are_no_import_cycles() -> None:
-    """Imports under TYPE_CHECKING and inside functions count too. The error shows one cycle."""
-    TopologicalSorter({module: _dependencies(module) for module in _modules()}).prepare()
+    """Imports under TYPE_CHECKING, inside functions and through `import_module` count too. The
+    error shows one cycle."""
+    graph = {module: _dependencies(module) | _loaded_by_name(module) for module in _modules()}
+    TopologicalSorter(graph).prepare()
 
 
 def _imports_within(package: str) -> dict[str, set[str]]:

@@ -5,11 +5,14 @@ from typing import Any
 
 from tremula.django.definitions import task_policy
 from tremula.django.worker import Worker
-from tremula.testing.functions import Runnable
+from tremula.testing.runnable import Runnable
 
 
 def runnable_task(task: Any, queue: str | None, *, is_inline: bool) -> Runnable:
-    """See `as_runnable`."""
+    """Return a job function that runs a task, on `queue` or else on the task's own.
+
+    With `is_inline`, a sync task keeps the connection that has the test's transaction.
+    """
     backend = task.get_backend()
     is_async = iscoroutinefunction(task.func)
     is_inline = is_inline and not is_async

@@ -1,21 +1,10 @@
 """The functions that a test runs in its own process: jobs, workflows and Django tasks."""
 
-from collections.abc import Callable
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any
 
-from tremula.jobs.definition import Policy
 from tremula.runtime.loading.routes import checked_definition, policy_of
-
-
-class Runnable(NamedTuple):
-    """A job function, and the jobs that it handles."""
-
-    queue: str
-    name: str  # or a pattern of names
-    function: Callable[..., Any]
-    policy: Policy
-    is_async_task: bool = False  # `function` is sync, but runs an async Django task
+from tremula.testing.runnable import Runnable
 
 
 def as_runnable(target: Any, queue: str | None = None, *, is_inline: bool = False) -> Runnable:

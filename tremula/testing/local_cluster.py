@@ -42,10 +42,11 @@ from tremula.jobs.definition import JobDispatcher, is_job
 from tremula.runtime.interpreter.modules import OWN_PACKAGES
 from tremula.runtime.loading.declarations import is_marked
 from tremula.runtime.project import to_variables
-from tremula.testing.functions import Runnable, as_runnable, is_django_task
+from tremula.testing.functions import as_runnable, is_django_task
 from tremula.testing.node_program import node_environment, separate_program
 from tremula.testing.orm_connections import closing_job_connections
 from tremula.testing.redirection import HOST, redirect_clients, with_variable
+from tremula.testing.runnable import Runnable
 
 START_TIMEOUT_S: Final = 120.0  # a busy CI machine may start many nodes concurrently
 STOP_TIMEOUT_S: Final = 15.0
