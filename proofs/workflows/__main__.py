@@ -1,8 +1,8 @@
 """Order flows while workers and leaders are killed and paused.
 
 Each round starts a share of the orders. Some are paid at once, which races with their wait; others
-are paid or cancelled in the next round, or never paid. Halfway, the workers are replaced by a
-version with one more step.
+are paid or cancelled in the next round, or never paid. A paid order calls a hook, whose commit
+races with the call's timeout. Halfway, the workers are replaced by a version with one more step.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
 from proofs.workflows.order_worker import (
     CANCELLED,
+    GIFTS,
+    GIVEN,
     PARCELS,
     QUEUE,
     SHIPPED,
@@ -42,6 +44,7 @@ ROUND_ORDERS: Final = 1_000
 LEASE: Final = "3s"
 PAUSED_S: Final = 4.0  # longer than a lease
 FATES: Final = (UNPAID, UNDELIVERABLE, CANCELLED, *[SHIPPED] * 8)
+CALL_OUTCOMES: Final = {GIVEN, "Decline", "CallExpired"}
 
 
 class Shop:
@@ -145,25 +148,32 @@ async def prove(count: int, folder: Path, bars: Bars) -> Outcome:
     return outcome
 
 
-def _expected_steps(order: Order) -> list[str]:
+def _expected_steps(order: Order) -> list[tuple[str, int]]:
+    """Return the steps that an order must book, with their values."""
+    items = order.items * PARCELS
+    reserve, release, capture = ("reserve", items), ("release", items), ("capture", order.price)
     if order.fate == SHIPPED:
-        return ["reserve", "capture", *["ship"] * PARCELS, "close"]
-    return ["reserve", *(["capture", "refund"] if order.fate == UNDELIVERABLE else []), "release"]
+        return [reserve, capture, *[("ship", order.items)] * PARCELS, ("close", 1)]
+    if order.fate == UNDELIVERABLE:
+        return [reserve, capture, ("refund", order.price), release]
+    return [reserve, release]
 
 
 async def _check(client: Client, shop: Shop, workers: Workers) -> list[Check]:
-    steps: dict[str | None, list[str]] = defaultdict(list)
-    totals, screened = Counter[str](), Counter[str | None]()
+    steps: dict[str | None, list[tuple[str, int]]] = defaultdict(list)
+    screened = Counter[str | None]()
+    reports: list[tuple[str | None, str]] = []  # each order with the outcome of its call
     tokens: dict[tuple[int, str], int] = {}  # of the recorded execution of each step
     async for page in client.every_event(pattern="ledger.*"):
         for event in page.events:
-            step, (amount, job, token) = event.topic.partition(".")[2], json.loads(event.payload)
-            totals[step] += amount
+            step, (value, job, token) = event.topic.partition(".")[2], json.loads(event.payload)
             tokens[job, step] = token
             if step == "screen":
                 screened[event.key] += 1
+            elif step == "report":
+                reports.append((event.key, value))
             else:
-                steps[event.key].append(step)
+                steps[event.key].append((step, value))
     executions = [(job, *status.split(":")) for job, _, status in workers.records()]
     # Earlier tokens belong to attempts that were lost before they could record the step.
     again = sum(int(token) >= tokens.get((job, step), 1 << 63) for job, step, token in executions)
@@ -174,21 +184,37 @@ async def _check(client: Client, shop: Shop, workers: Workers) -> list[Check]:
         if (job["result"] or job["state"]) != order.fate:
             wrong_results.append(order.id)
     wrong = [order.id for order in shop.runs if steps[order.id] != _expected_steps(order)]
-    sold = [order for order in shop.runs if order.fate == SHIPPED]
-    stock, revenue = sum(each.items * PARCELS for each in sold), sum(each.price for each in sold)
     return [
         Check("each run has the right result", not wrong_results, _some(wrong_results)),
         Check("each effect applied once, in order", not wrong, _some(wrong)),
-        Check("stock adds up", totals["reserve"] - totals["release"] == totals["ship"] == stock,
-              "{reserve:,} reserved, {release:,} released, {ship:,} shipped".format_map(totals)),
-        Check("payments add up", totals["capture"] - totals["refund"] == revenue,
-              f"{totals['capture']:,} captured, {totals['refund']:,} refunded, {revenue:,} due"),
         Check("no recorded step ran again", not again,
               f"{len(tokens):,} recorded, {len(executions) - len(tokens):,} more were interrupted"),
         Check("runs in flight took the new step once",
               {*screened.values(), *(screened[each.id] for each in shop.upgraded)} == {1},
               f"{len(shop.upgraded):,} waited during the deploy"),
+        *await _check_calls(client, reports),
     ]  # fmt: skip
+
+
+async def _check_calls(client: Client, reports: list[tuple[str | None, str]]) -> list[Check]:
+    """Compare the hook's effects with the outcomes that the runs saw."""
+    committed = Counter[str | None]()
+    async for page in client.every_event(pattern=GIFTS):
+        committed.update(event.key for event in page.events)
+    returned = Counter(order for order, outcome in reports if outcome == GIVEN)
+    outcomes = Counter(outcome for _, outcome in reports)
+    return [
+        Check(
+            "a call committed once if it returned, and never if it raised",
+            committed == returned,
+            f"{committed.total():,} committed, {returned.total():,} returned",
+        ),
+        Check(
+            "calls ended in every planned way",
+            outcomes.keys() == CALL_OUTCOMES,
+            ", ".join(f"{count:,} {outcome}" for outcome, count in outcomes.most_common()),
+        ),
+    ]
 
 
 def _some(wrong: list[str]) -> str:
@@ -199,7 +225,7 @@ def main(
     orders: Annotated[int, typer.Option(min=100, help="Total number of orders.")] = 10_000,
     keep: Annotated[bool, typer.Option(help="Keep the nodes' data and logs.")] = False,
 ) -> None:
-    """Run order flows through faults and a deploy, and check that stock and payments add up."""
+    """Run order flows through faults and a deploy, and check each run's steps and calls."""
     run_proof("three nodes, three workers, two versions", partial(prove, orders), keep=keep)
 
 
