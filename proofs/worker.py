@@ -1,14 +1,15 @@
 """Harmful jobs in supervised workers, while supervisors and leaders fail.
 
 One job in fifty hangs, spins in C, segfaults, leaks, forks a daemon or floods its output. Each
-round kills one supervisor, pauses the other beyond its lease, and kills or pauses the leader.
+round cuts the workers' connections, kills one supervisor, pauses the other beyond its lease, and
+kills or pauses the leader. Both live workers must then take jobs again without help.
 """
 
 from __future__ import annotations
 
 import signal
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 from random import Random
 from typing import Annotated, Final
@@ -19,9 +20,10 @@ import typer
 from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
+from tests.harness.job_workers import Relay, open_relay
 from tests.harness.processes import RealCluster
 from tests.harness.programs import harmful_jobs
-from tests.harness.waiting import until
+from tests.harness.waiting import TIMEOUT_S, until
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tremula import TrioClient, submit
 from tremula.runtime.processes.resources import resident_bytes
@@ -30,6 +32,7 @@ HARMS: Final = ("hang", "spin", "segfault", "leak", "fork", "flood")
 FATAL: Final = {"hang": "no end", "spin": "no end", "fork": "no end", "segfault": "SIGSEGV"}
 JOBS_PER_ROUND: Final = 2_500
 KEYS: Final = 100
+PROBE_JOBS: Final = 16  # more than both workers run at a time
 LEASE_S: Final = 3
 MAX_MEMORY: Final = 60 * 1024 * 1024
 MEMORY_BOUND: Final = MAX_MEMORY + 2 * harmful_jobs.LEAK_BYTES  # async jobs may leak together
@@ -38,21 +41,22 @@ FLAGS: Final = ("--concurrency=4", "--grace=200ms", f"--max-memory={MAX_MEMORY}"
 
 class _Run:
     def __init__(
-        self, folder: Path, cluster: RealCluster, client: TrioClient, stack: ExitStack
+        self, cluster: RealCluster, client: TrioClient, relays: list[Relay], stack: ExitStack
     ) -> None:
         self.harms: dict[int, str] = {}  # by job id; empty for a healthy job
         self.workers: list[WorkerProcess] = []  # the last two are alive
         self.peak_bytes = 0
         self.rounds = 0
-        self._folder = folder
         self._cluster = cluster
         self._client = client
+        self._relays = relays  # one in front of each node
         self._stack = stack
         self._random = Random(0)
 
     def start_worker(self) -> None:
-        endpoints = self._cluster.cli_environment()["TREMULA_ENDPOINTS"]
-        worker = WorkerProcess(endpoints, self._folder, *SUPERVISED, harmful_jobs.__name__, *FLAGS)
+        endpoints = ",".join(relay.endpoint for relay in self._relays)
+        folder = self._cluster.folder
+        worker = WorkerProcess(endpoints, folder, *SUPERVISED, harmful_jobs.__name__, *FLAGS)
         self.workers.append(self._stack.enter_context(worker))
 
     async def sample_memory(self) -> None:
@@ -64,6 +68,9 @@ class _Run:
     async def run_round(self, jobs: int) -> None:
         await until(lambda: all("running up to" in each.log for each in self.workers[-2:]))
         await self._submit(jobs)
+        await self._until_finished(len(self.harms) - jobs * 7 // 8)
+        for relay in self._relays:
+            relay.cut()
         await self._until_finished(len(self.harms) - jobs * 3 // 4)
         killed, paused = self.workers[-2:]
         paused.process.send_signal(signal.SIGSTOP)
@@ -80,7 +87,21 @@ class _Run:
             await self._cluster.start(leader)
         paused.process.send_signal(signal.SIGCONT)
         await self._until_finished(len(self.harms))
+        await self._until_both_take_jobs()
         self.rounds += 1
+
+    async def _until_both_take_jobs(self) -> None:
+        idle = self.workers[-2:]
+
+        async def probe() -> bool:
+            effects = [submit(harmful_jobs.act, "") for _ in range(PROBE_JOBS)]
+            handles = await self._client.submit_many(effects)
+            self.harms.update((each.id, "") for each in handles)
+            pids = {await each.wait(timeout=f"{TIMEOUT_S:.0f}s") for each in handles}
+            idle[:] = [worker for worker in idle if pids.isdisjoint(worker.pids())]
+            return not idle
+
+        await until(probe, "both workers take jobs again")
 
     async def _submit(self, count: int) -> None:
         numbers = range(len(self.harms), len(self.harms) + count)
@@ -107,12 +128,20 @@ async def prove(folder: Path, jobs: int, bars: Bars) -> Outcome:
     """Run the proof in an empty folder."""
     outcome = Outcome()
     began = trio.current_time()
-    async with RealCluster(folder) as cluster, cluster.client(timeout_ms=60_000) as client:
+    async with (
+        RealCluster(folder) as cluster,
+        cluster.client(timeout_ms=60_000) as client,
+        AsyncExitStack() as relay_stack,
+    ):
+        relays = [
+            await relay_stack.enter_async_context(open_relay([cluster.endpoint(node)]))
+            for node in cluster.nodes
+        ]
         await client.queue("harm").define(
             lease=f"{LEASE_S}s", losses_max=100, max_attempts=100, backoff="100ms"
         )
         with ExitStack() as stack, bars.phase("jobs", jobs) as bar:
-            run = _Run(folder, cluster, client, stack)
+            run = _Run(cluster, client, relays, stack)
             run.start_worker()
             run.start_worker()
             async with trio.open_nursery() as nursery:
@@ -122,19 +151,22 @@ async def prove(folder: Path, jobs: int, bars: Bars) -> Outcome:
                     bar.update(len(run.harms))
                 nursery.cancel_scope.cancel()
             await until(lambda: "running up to" in run.workers[-1].log)
-            codes = [each.stop() for each in run.workers[-2:]]
+            codes = [await trio.to_thread.run_sync(each.stop) for each in run.workers[-2:]]
             await until(lambda: not any(each.pids() for each in run.workers), "no process is left")
         outcome.checks = await _check_jobs(client, run.harms)
+        state = await cluster.until_converged()
     overlaps = list(await trio.Path(folder).glob("*.overlap"))
     memory = f"at most {run.peak_bytes >> 20} MiB in one process, of {MEMORY_BOUND >> 20}"
     outcome.checks += [
         Check("no two jobs with one key overlapped", not overlaps, f"{len(overlaps)} did"),
         Check("memory stayed under its limit", run.peak_bytes <= MEMORY_BOUND, memory),
         Check("the workers drained, and left no process", not any(codes), f"exit codes {codes}"),
+        Check("one state", True, state["digest"][:16]),
     ]
     outcome.statistics = [
-        ("jobs", f"{jobs:,} in {trio.current_time() - began:.0f} s"),
+        ("jobs", f"{len(run.harms):,} in {trio.current_time() - began:.0f} s"),
         ("rounds", f"{run.rounds}, each with two supervisors and the leader killed or paused"),
+        ("cut", f"{sum(relay.cuts for relay in relays)} connections of workers"),
     ]
     return outcome
 

@@ -1,10 +1,9 @@
-"""Worker processes for the job proofs, their records, and a relay that can drop connections."""
+"""Worker processes for a proof, their records, and a relay that can drop connections."""
 
 from __future__ import annotations
 
 import signal
 import sys
-from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -16,7 +15,6 @@ import trio
 from tests.harness.cleanup import kill_at_exit
 from tests.harness.paths import ROOT
 from tests.harness.ports import HOST
-from tests.harness.programs.job_runner import BEGUN
 from tremula.net.address import Address
 
 CHUNK_BYTES: Final = 64 * 1024
@@ -37,23 +35,19 @@ class Workers:
         self.alive: list[trio.Process] = []  # the oldest first
         self.killed: set[int] = set()
         self.folder = folder
-        self.program = [
-            "tests.harness.programs.job_runner"
-        ]  # a module, and its arguments before the file
+        self.program: list[str] = []  # a module, and its arguments before the file
         self._environment = environment
         self._file = folder / "runs"
         self._file.touch()
         self._read_bytes = 0
         self._records: list[WorkerRecord] = []
-        self._begun: Counter[int] = Counter()
 
-    async def start(self, endpoint: str | None = None) -> trio.Process:
-        """Start a worker that connects to `endpoint`, or by default to any node."""
-        own = {} if endpoint is None else {"TREMULA_ENDPOINTS": endpoint}
+    async def start(self) -> trio.Process:
+        """Start a worker that runs `program`."""
         with (self.folder / "workers.log").open("ab") as log:
             process = await trio.lowlevel.open_process(
                 [sys.executable, "-m", *self.program, str(self._file)],
-                env={**self._environment, **own}, cwd=ROOT, stderr=log, start_new_session=True,
+                env=self._environment, cwd=ROOT, stderr=log, start_new_session=True,
             )  # fmt: skip
         kill_at_exit(process.pid)
         self.alive.append(process)
@@ -76,13 +70,7 @@ class Workers:
         for line in whole.decode().splitlines():
             job, pid, status = line.split()
             self._records.append(WorkerRecord(int(job), int(pid), status))
-            self._begun[int(pid)] += status == BEGUN
         return self._records
-
-    def started_count(self, process: trio.Process) -> int:
-        """Return the number of jobs that a process has started."""
-        self.records()
-        return self._begun[process.pid]
 
     async def end(self) -> list[int]:
         """Send SIGTERM to the live workers and return their exit codes."""
