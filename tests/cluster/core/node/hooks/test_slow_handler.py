@@ -1,6 +1,4 @@
-"""Show that a slow handler only lags: writes keep their speed, and nothing is dropped.
-
-    ./dev proof slow-handler --seconds 60
+"""A slow handler only lags: writes keep their speed, and nothing is dropped.
 
 Writers publish as fast as three real nodes accept, first without a handler, then to a handler that
 takes half a second per event, one at a time on each node. Then the handler speeds up and must clear
@@ -9,27 +7,29 @@ its backlog.
 
 from __future__ import annotations
 
-import argparse
 import os
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import pytest
 import trio
 
-from tests.harness.cleanup import scratch_folder
 from tests.harness.growing_files import complete_lines
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
+from tests.system_events.ordering import in_order
 from tremula.client import Client
 
+SECONDS: Final = 8.0
+SLOWER_MAX: Final = 3  # generous, because other load affects the rate more than the handler does
 WRITERS: Final = 4
 KEYS: Final = 40
 WARM_UP_S: Final = 1.0
 SAMPLES: Final = 8
 WRITES_MIN: Final = 100  # between two samples, or the lag would shrink while the writers stall
-CATCH_UP_TIMEOUT_S: Final = 120.0  # to clear the backlog of a one-minute run
+CATCH_UP_TIMEOUT_S: Final = 120.0
 MODULE: Final = """
 import os
 import trio
@@ -62,7 +62,7 @@ class Measurements(NamedTuple):
     handled: list[tuple[int, str]]  # revision and key, oldest first
 
 
-async def prove(folder: Path, seconds: float) -> Measurements:
+async def _measure(folder: Path, seconds: float) -> Measurements:
     """Write without and then with a lagging handler, and return once it has caught up."""
     (folder / "lags.py").write_text(MODULE)
     environment = {"FOLDER": str(folder)}
@@ -121,20 +121,16 @@ async def _until_lag(client: Client, lag: int) -> None:
     await until(check, f"the handler has a lag of {lag}", timeout_s=CATCH_UP_TIMEOUT_S)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=60.0)
-    seconds = parser.parse_args().seconds
-    with scratch_folder("tremula-proof-") as folder:
-        found = trio.run(prove, folder, seconds)
-    handled = {revision for revision, _ in found.handled}
-    print(f"acknowledged per second before: {found.before_per_s:,.0f}")
-    print(f"acknowledged per second during: {found.during_per_s:,.0f}")
-    print(f"published: {len(found.published):,}, handled: {len(handled):,}")
-    print(f"handled twice: {len(found.handled) - len(handled):,}")
-    print(f"lag meanwhile: {', '.join(map(str, found.lags))}")
-    print("final lag: 0")
-
-
-if __name__ == "__main__":
-    main()
+@pytest.mark.slow
+async def test_a_slow_handler_lags_without_slowing_writes(tmp_path: Path) -> None:
+    """The write rate stays the same, the reported lag grows and is worked off, and every event is
+    handled once, in order per key."""
+    found = await _measure(tmp_path, SECONDS)
+    assert found.during_per_s * SLOWER_MAX > found.before_per_s
+    lags = found.lags
+    assert lags == sorted(lags)
+    assert lags[-1] > len(found.published) * 3 // 4
+    revisions = [revision for revision, _ in found.handled]
+    assert sorted(revisions) == sorted(found.published)
+    assert dict(found.handled) == found.published
+    assert in_order(revisions, found.published)
