@@ -11,13 +11,13 @@ from benchmarks.endpoints.__main__ import NONE, measure, report
 from benchmarks.endpoints.scenarios import SCENARIOS, Row
 from benchmarks.endpoints.site import Population
 from proofs.reporting.bars import Bars
-from proofs.webhooks import Event, Options, check, prove
+from proofs.webhooks import Event, Options, check, check_redeliveries, prove
 
 
 @pytest.mark.slow
 async def test_events_arrive_in_order_although_the_leader_is_killed(tmp_path: Path) -> None:
-    """The leader dies while the endpoints' events are on their way."""
-    options = Options(endpoints=60, kills=1)
+    """A burst outlasts an outage. Then the leader dies while events are on their way."""
+    options = Options(burst=3_000, downtime_s=2.0, endpoints=60, kills=1)
     outcome = await prove(tmp_path, options, Bars(Console(), None))
     assert outcome.passed, outcome.checks
 
@@ -33,6 +33,13 @@ def test_the_proof_detects_delivery_errors() -> None:
     assert failed(second) == ["each event arrived"]
     assert failed(first, second, Event(2, "a", 1)) == ["only at its endpoint"]
     assert failed(second, first) == ["each key in order"]
+
+
+def test_the_proof_detects_a_needless_redelivery() -> None:
+    """Without a kill, each error response explains one more arrival."""
+    event = Event(1, "a", 0)
+    assert check_redeliveries([event, event], {event: 1}).passed
+    assert not check_redeliveries([event, event], {}).passed
 
 
 def test_the_benchmark_marks_missed_targets(capsys: pytest.CaptureFixture[str]) -> None:

@@ -8,10 +8,7 @@ from pathlib import Path
 from time import monotonic
 
 import pytest
-from rich.console import Console
 
-from proofs.reporting.bars import Bars
-from proofs.webhook_outage import Options, check, prove
 from tests.harness.processes import RealCluster
 from tests.harness.servers.receiver import Receiver, Responder, responding, running_receiver
 from tests.harness.waiting import until
@@ -30,26 +27,6 @@ pattern = "bills.*"
 url = "{url}"
 retry_pauses = ["100ms"]
 """
-
-
-@pytest.mark.slow
-async def test_a_burst_arrives_whole_and_in_order(tmp_path: Path) -> None:
-    """The receiver is down at first, and then one request in twenty fails."""
-    outcome = await prove(tmp_path, Options(events=3_000, downtime_s=2.0), Bars(Console(), None))
-    assert outcome.passed, outcome.checks
-
-
-def test_the_checks_detect_delivery_errors() -> None:
-    """The checks detect an event that is lost, out of order or needlessly duplicated."""
-
-    def failed(*arrived: int, denied: int | None = None) -> list[str]:
-        times = {} if denied is None else {denied: 1}
-        return [found.name for found in check(3, arrived, times) if not found.passed]
-
-    assert failed(0, 1, 2) == failed(0, 1, 1, 2, denied=1) == []
-    assert failed(0, 2) == ["each event arrived"]
-    assert failed(0, 1, 1, 2) == ["again only what was denied"]
-    assert [found.passed for found in check(2, [1_000, 0], {})][1] is False
 
 
 def cluster_for(tmp_path: Path, receiver: Receiver, more: str = "") -> RealCluster:
