@@ -22,6 +22,7 @@ from typing import Annotated, Final, NamedTuple
 import trio
 import typer
 
+from proofs.access.admin import kill_leader, open_admin_client
 from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
@@ -31,7 +32,7 @@ from tests.harness.paths import ROOT
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
-from tremula import ClientOptions, TrioClient, open_trio_client, publish
+from tremula import TrioClient, publish
 
 EVENTS_PER_ROUND: Final = 50_000
 KEYS: Final = 100
@@ -170,46 +171,34 @@ class _Run:
 
     async def _kill_leader(self) -> None:
         await trio.sleep(STEP_S / 2)
-        leader = await until(self._find_leader)
-        await self._cluster.kill(leader)
-        await trio.sleep(STEP_S / 2)
-        await self._cluster.start(leader)
-
-    async def _find_leader(self) -> str | None:
-        leader: str | None = (await self._client.status())["leader"]
-        return leader
+        await kill_leader(self._cluster, self._client, down_s=STEP_S / 2)
 
 
 async def prove(folder: Path, events: int, bars: Bars) -> Outcome:
     """Run the proof in an empty folder."""
     began = trio.current_time()
     steps = STEPS * max(1, events // EVENTS_PER_ROUND)
-    async with RealCluster(folder) as cluster:
-        async with cluster.client() as anonymous:
-            admin = await anonymous.tokens.create("admin", ["admin"])
-        options = ClientOptions(token=admin["token"], timeout_ms=90_000)
-        endpoints = [cluster.endpoint(each) for each in cluster.nodes]
-        async with open_trio_client(endpoints, options=options) as client:
-            with ExitStack() as stack, bars.phase("events", events) as bar:
-                teams = [
-                    _Team(name, cluster, await _create_token(client, name), stack)
-                    for name in ("billing", "search")
-                ]
-                run = _Run(cluster, client, teams)
-                async with trio.open_nursery() as nursery:
-                    for team in teams:
-                        nursery.start_soon(team.collect_effects, client)
-                        await team.start_worker(1)
-                        await team.start_worker(1)
-                    for step in steps:
-                        await run.run_step(step, events // len(steps) // len(teams))
-                        bar.update(sum(len(team.steps) for team in teams))
-                    for team in teams:
-                        for worker in team.workers[-2:]:
-                            await team.stop_worker(worker)
-                    nursery.cancel_scope.cancel()
-                workers = [worker for team in teams for worker in team.workers]
-                await until(lambda: not any(each.pids() for each in workers), "no process is left")
+    async with RealCluster(folder) as cluster, open_admin_client(cluster) as client:
+        with ExitStack() as stack, bars.phase("events", events) as bar:
+            teams = [
+                _Team(name, cluster, await _create_token(client, name), stack)
+                for name in ("billing", "search")
+            ]
+            run = _Run(cluster, client, teams)
+            async with trio.open_nursery() as nursery:
+                for team in teams:
+                    nursery.start_soon(team.collect_effects, client)
+                    await team.start_worker(1)
+                    await team.start_worker(1)
+                for step in steps:
+                    await run.run_step(step, events // len(steps) // len(teams))
+                    bar.update(sum(len(team.steps) for team in teams))
+                for team in teams:
+                    for worker in team.workers[-2:]:
+                        await team.stop_worker(worker)
+                nursery.cancel_scope.cancel()
+            workers = [worker for team in teams for worker in team.workers]
+            await until(lambda: not any(each.pids() for each in workers), "no process is left")
     outcome = Outcome()
     outcome.checks = [check for team in teams for check in _check_team(team)]
     outcome.checks += _check_isolation(teams[0], run.harms)

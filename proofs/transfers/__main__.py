@@ -20,6 +20,7 @@ import psycopg
 import trio
 import typer
 
+from proofs.access.admin import kill_leader, open_admin_client
 from proofs.reporting.bars import Bar, Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
@@ -28,7 +29,7 @@ from tests.harness.processes import RealCluster
 from tests.harness.servers.databases import Postgres
 from tests.harness.waiting import until
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
-from tremula import ClientOptions, TrioClient, delete, open_trio_client, publish, put
+from tremula import TrioClient, delete, publish, put
 from tremula.events.event import WriteData
 
 ACTIVE: Final = [str(number) for number in range(100)]
@@ -164,20 +165,13 @@ class _Run:
             if self._is_over and len(self.kills) == len(VICTIMS):
                 return
             if victim == "leader":
-                leader = await until(self._find_leader)
-                await self._cluster.kill(leader)
-                await trio.sleep(self._size.kill_every_s / 2)
-                await self._cluster.start(leader)
+                await kill_leader(self._cluster, self._client, down_s=self._size.kill_every_s / 2)
             elif victim in self._workers:
                 self._workers[victim].pop(0).process.kill()
                 self._workers[victim].append(await self._start_worker(victim))
             else:
                 continue
             self.kills[victim] += 1
-
-    async def _find_leader(self) -> str | None:
-        leader: str | None = (await self._client.status())["leader"]
-        return leader
 
     async def _crash_postgres(self) -> None:
         await trio.to_thread.run_sync(self._postgres.stop)
@@ -219,20 +213,15 @@ class _Run:
 async def prove(folder: Path, size: _Size, postgres: Postgres, bars: Bars) -> Outcome:
     """Run the proof in an empty folder."""
     began = trio.current_time()
-    async with RealCluster(folder) as cluster:
-        async with cluster.client() as anonymous:
-            admin = await anonymous.tokens.create("admin", ["admin"])
-        options = ClientOptions(token=admin["token"], timeout_ms=90_000)
-        endpoints = [cluster.endpoint(each) for each in cluster.nodes]
-        async with open_trio_client(endpoints, options=options) as client:
-            with ExitStack() as stack:
-                run = _Run(cluster, client, postgres, size, stack)
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(run.audit)
-                    with bars.phase("transfers", size.transfers) as bar:
-                        await run.run(bar)
-                    outcome = await _check(run, client, bars)
-                    nursery.cancel_scope.cancel()
+    async with RealCluster(folder) as cluster, open_admin_client(cluster) as client:
+        with ExitStack() as stack:
+            run = _Run(cluster, client, postgres, size, stack)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(run.audit)
+                with bars.phase("transfers", size.transfers) as bar:
+                    await run.run(bar)
+                outcome = await _check(run, client, bars)
+                nursery.cancel_scope.cancel()
     took = f"{size.transfers:,} in {trio.current_time() - began:.0f} s"
     outcome.statistics = [
         ("transfers", took),
