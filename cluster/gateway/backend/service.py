@@ -95,11 +95,6 @@ class Service:
         finally:
             self._streams.discard(changed)
 
-    @property
-    def node_names(self) -> list[str]:
-        """The addresses of the nodes, for an error message."""
-        return [f"{host}:{port}" for host, port in self._nodes.names]
-
     def caller(self, request: HTTPConnection, *, is_stream: bool = False) -> CallerLease:
         """Lease the caller's client for one request. Raises Unauthorized or Overloaded."""
         token = token_of(request)

@@ -103,6 +103,14 @@ class GatewaySubscription(Subscription):
         """Whether `next_nowait` has something to take, if only a bookmark."""
         return bool(self._received)
 
+    def start_at_time(self, wall_ms: int) -> None:
+        """Make an unconfirmed subscription to new events start at this time, however late a node
+        confirms it."""
+        self._start = ["time", wall_ms]
+        if (link := self._link) is not None:  # the node would start at its newest event
+            link.close_sink(self._id)
+            self.link_up(link)
+
     def take_bookmark(self, revision: int) -> None:
         """Note a bookmark. The first one is the node's confirmation."""
         super().take_bookmark(revision)

@@ -91,7 +91,7 @@ class Socket:
                 async with aclosing(messages(events, self._service)) as batches:
                     async for batch in batches:
                         for kind, _, content in batch:
-                            if kind != "closing":
+                            if content:
                                 await self._send(subscription_id, kind, content)
         except Exception as error:
             self._service.report_fault(self._websocket.scope, error)

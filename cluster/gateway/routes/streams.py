@@ -1,7 +1,7 @@
 """Stream events as server-sent events or as JSON lines.
 
 The status is sent once a node has confirmed the subscription, and the first message is a position.
-Only an EventSource that reconnects during an outage gets the status earlier, as it has a position.
+During an outage it is sent after 5 s, and the stream later starts at the time of its request.
 A reader resumes from any position with `Last-Event-ID` or `?after=`, and misses nothing. A stream
 sends a bookmark every 15 s, so that a reader of rare events stays ahead of retention. A slow reader
 lags: events are read only as fast as its socket accepts them.
@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from random import randrange
 from typing import Any, Final
 
@@ -26,22 +27,14 @@ from cluster.gateway.protocol.bodies import dumps, event_of, parsed_bytes, plain
 from cluster.gateway.requests.arguments import number
 from cluster.gateway.requests.route_call import RouteCall, decode_body
 from tremula.client.api.results import Event
-from tremula.errors import (
-    Compacted,
-    Forbidden,
-    Malformed,
-    Stopping,
-    TremulaError,
-    Unreachable,
-    field_names,
-)
+from tremula.errors import Compacted, Forbidden, Malformed, TremulaError, field_names
 from tremula.protocol import LOCAL
 
 Message = tuple[str, int | None, bytes]
 """The kind, the reader's position after it, and the content as JSON.
 
-The kind is "event", "bookmark", "error" or "closing". The content of a *bookmark* is a revision, up
-to which all matching events were sent."""
+The kind is "event", "bookmark", "error", "waiting" or "closing". The content of a *bookmark* is a
+revision, up to which all matching events were sent. "waiting" replaces it while there is none."""
 
 HEARTBEAT_S: Final = 15.0
 SSE: Final = "text/event-stream"
@@ -113,21 +106,19 @@ class _EventStream(Response):
 
     async def _wait_started(self, events: GatewaySubscription) -> None:
         """Wait for the node's confirmation, or raise the error that refuses the stream."""
-        service, is_patient = self._call.service, self._is_resumed and not self._is_head
-        try:
+        requested_ms = round(time.time() * 1000)
+        # An error status closes an EventSource permanently, and so would a proxy's 504.
+        with suppress(TimeoutError):
             async with asyncio.timeout(VERIFY_TIMEOUT_MS / 1000):
-                await wait_confirmed(events, service)
-        except TimeoutError:
-            if is_patient:  # it has a position. Without a status, a proxy would give up with 504.
-                return
-            raise Unreachable(service.node_names, "no node has confirmed the stream") from None
+                await wait_confirmed(events, self._call.service)
         try:
-            if not events.is_confirmed and events.error is not None:
+            if events.is_confirmed:
+                if not events.is_start_checked:
+                    await self._released_check()
+            elif events.error is not None:
                 raise events.error
-            if not (events.is_confirmed or is_patient):
-                raise Stopping
-            if events.is_confirmed and not events.is_start_checked:
-                await self._released_check()
+            elif self._after is None:
+                events.start_at_time(requested_ms)
         except Compacted as error:
             # The EventSource gets an error event instead. That event's id has a leading zero, so
             # the next reconnect gets 410, which closes it.
@@ -162,6 +153,8 @@ class _EventStream(Response):
             return b"%bevent: error\ndata: %b\n\n" % (mark, content)
         if kind == "closing":  # spread the reconnects
             return b"retry: %d\n\n" % randrange(*RETRY_MS)
+        if kind == "waiting":  # a comment, which keeps the connection open
+            return b": \n\n"
         if self._names_bookmarks:
             return b"id: %b\nevent: bookmark\ndata: %b\n\n" % (content, content)
         return b"id: %b\n\n" % content  # this moves the reader's position and fires no event
@@ -169,7 +162,7 @@ class _EventStream(Response):
 
 def _ndjson(message: Message) -> bytes:
     kind, _, content = message
-    return b"" if kind == "closing" else b'{"%b":%b}\n' % (kind.encode(), content)
+    return b'{"%b":%b}\n' % (kind.encode(), content) if content else b""
 
 
 async def _close_on_disconnect(receive: Receive, events: GatewaySubscription) -> None:
@@ -204,12 +197,16 @@ async def messages(
         changed.set()
 
     timer = loop.call_later(heartbeat_s, on_heartbeat)
+    is_confirmation_sent = events.is_confirmed
     try:
         with service.waking_at_shutdown(changed):
-            if events.is_confirmed:
+            if events.is_confirmed or (events.after is None and events.error is None):
                 yield [_bookmark(events)]
             while not service.closing.is_set():
-                if events.has_buffered:
+                if events.is_confirmed and not is_confirmation_sent:
+                    is_confirmation_sent = True
+                    yield [_bookmark(events)]
+                elif events.has_buffered:
                     yield await _take_events(events, service)
                 elif (error := events.error) is not None:
                     yield [_error(events, error)]
@@ -227,7 +224,9 @@ async def messages(
 def _bookmark(events: GatewaySubscription) -> Message:
     """The position covers only the events that were taken, so it never precedes one of them."""
     position = events.position if events.is_confirmed else events.after
-    return "bookmark", position, b"%d" % (position or 0)
+    if position is None:
+        return "waiting", None, b""
+    return "bookmark", position, b"%d" % position
 
 
 def _error(events: GatewaySubscription, error: TremulaError) -> Message:

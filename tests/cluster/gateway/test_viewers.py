@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
 from itertools import islice
@@ -207,19 +208,21 @@ def test_stale_tickets_lock_out_no_verified_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_viewer_reconnects_during_an_outage(tmp_path: Path) -> None:
-    """An error status, also from a proxy that has waited too long, would close its EventSource."""
+async def test_streams_open_during_an_outage(tmp_path: Path) -> None:
+    """An error status would close an EventSource. No event after the status is missed."""
     cluster = RealCluster(tmp_path, ["a"])
 
     def run() -> None:
         with site_at(str(cluster.endpoint("a")), cluster.nodes["a"].data_dir) as site:
             ticket = site.ticket("patient")
             seen, missed = (site.admin.publish("room", b"") for _ in range(2))
-            with site.view(ticket):
+            with site.view(ticket), ExitStack() as stack, ThreadPoolExecutor() as threads:
                 trio.from_thread.run(cluster.kill, "a")
-                with site.view(ticket, headers={"Last-Event-ID": str(seen)}) as resumed:
-                    trio.from_thread.run(cluster.start, "a")
-                    assert next(resumed) == missed
+                views = site.view(ticket, headers={"Last-Event-ID": str(seen)}), site.view(ticket)
+                resumed, new = threads.map(stack.enter_context, views)
+                trio.from_thread.run(cluster.start, "a")
+                revision = site.admin.publish("room", b"")
+                assert (next(resumed), next(resumed), next(new)) == (missed, revision, revision)
 
     async with cluster:
         await trio.to_thread.run_sync(run)
