@@ -11,7 +11,9 @@ from typing import Any, Final
 
 import trio
 
+from cluster.core.access.event_permissions import needs_for_output
 from cluster.core.config.server_limits import ServerLimits
+from cluster.core.machine.access.tickets import TicketScope
 from cluster.core.machine.machine import Machine
 from cluster.core.server.authorizer import Authorizer
 from cluster.core.server.caller import Caller
@@ -19,7 +21,8 @@ from cluster.core.server.context import ReadContext
 from cluster.core.server.node import ServedNode
 from cluster.core.server.streams import Streams, SubscriptionStream
 from pubsub.subscription import Subscription
-from tremula.errors import Overloaded
+from tremula.errors import Forbidden, Overloaded, Rejected
+from tremula.events.topics import OUTPUT_TOPIC
 from tremula.protocol import BOOKMARK, TICKET_STREAMS
 
 LINGER_S: Final = 2.0
@@ -38,13 +41,21 @@ def _present(node: ServedNode, caller: Caller, ticket: str) -> Authorizer:
     return authorizer
 
 
+def _check_job_exists(node: ServedNode, scope: TicketScope | None, arguments: list[Any]) -> None:
+    """Raise Rejected if a job's own ticket is refused because the job was deleted."""
+    pattern, *_, key = arguments
+    is_own_job = pattern == OUTPUT_TOPIC and key is not None and scope == (pattern, key, None)
+    if is_own_job and not needs_for_output(key, node.machine.connection):
+        raise Rejected("unknown_job", f"job {key} no longer exists") from None
+
+
 class TicketAccess:
     """The permission that a ticket gives to one subscription."""
 
     __slots__ = ("_arguments", "_caller", "_checked", "_ticket", "authorizer", "expires_ms")
 
     def __init__(self, node: ServedNode, caller: Caller, ticket: str, arguments: list[Any]) -> None:
-        """Raises Unauthorized or Forbidden."""
+        """Raises Unauthorized, Forbidden, or Rejected for a deleted job."""
         self._caller = caller
         self._ticket = ticket
         self._arguments = arguments
@@ -65,7 +76,11 @@ class TicketAccess:
 
     def _authorize(self, node: ServedNode) -> Authorizer:
         authorizer = _present(node, self._caller, self._ticket)
-        authorizer.check("subscribe", self._arguments)
+        try:
+            authorizer.check("subscribe", self._arguments)
+        except Forbidden:
+            _check_job_exists(node, authorizer.admitted.ticket, self._arguments)
+            raise
         return authorizer
 
 
