@@ -37,6 +37,7 @@ from tremula.events.topics import (
 )
 from tremula.events.topics import validate_pattern as pattern_problem
 from tremula.limits.events import OVERLAPS_CACHED_MAX, RETENTION_RULES_MAX, RETENTION_TRIMS_MAX
+from tremula.limits.output import OUTPUT_KEEP_MS
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
@@ -248,8 +249,11 @@ def set_rule(
         if not was_counting:
             known.reset_counts(known.gone_to)
         store(apply.connection, [known])
-        return False
-    if len(rules) - any(rule.is_cap for rule in rules) >= RETENTION_RULES_MAX:
+        is_new = output_retention.is_default(apply.connection, pattern)
+        if is_new:
+            output_retention.set_default(apply.connection, False)
+        return is_new
+    if len(_configured(apply.connection, rules)) >= RETENTION_RULES_MAX:
         return Rejection(
             "limit_exceeded", f"a cluster has at most {RETENTION_RULES_MAX} retention rules"
         )
@@ -267,14 +271,18 @@ def set_rule(
 def delete_rule(apply: Apply, pattern: Any) -> bool | Rejection:
     """Apply `retention.delete` and return True. The events pass to the next matching rule."""
     rules = load(apply.connection)
-    known = next((r for r in rules if r.pattern == pattern and not r.is_cap), None)
+    configured = _configured(apply.connection, rules)
+    known = next((rule for rule in configured if rule.pattern == pattern), None)
     if known is None:
         if not isinstance(pattern, str):
             return malformed("pattern: expected a string")
-        hint = did_you_mean(pattern, [rule.pattern for rule in rules if not rule.is_cap])
+        hint = did_you_mean(pattern, [rule.pattern for rule in configured])
         return Rejection("unknown_rule", f'there is no retention rule "{pattern}"{hint}')
     if pattern == OUTPUT_TOPIC and output_retention.tail(apply.connection):
-        return malformed(f"no other rule matches {OUTPUT_TOPIC}: change this one instead")
+        known.max_age_ms, known.max_events, known.max_bytes = OUTPUT_KEEP_MS, None, None
+        store(apply.connection, [known])
+        output_retention.set_default(apply.connection, True)
+        return True
     apply.connection.execute("DELETE FROM retention_rules WHERE pattern = ?", (pattern,))
     changed: list[RetentionRow] = []
     for rule in rules:
@@ -309,6 +317,8 @@ def listing(connection: apsw.Connection) -> list[dict[str, Any]]:
     found = protected_groups(connection)
     rows: list[dict[str, Any]] = []
     for rule in load(connection):
+        if output_retention.is_default(connection, rule.pattern):
+            continue
         holder = None if rule.is_cap else blocking_group(rule, found)
         rows.append(
             {
@@ -354,6 +364,15 @@ def _inherit(connection: apsw.Connection, new: RetentionRow) -> None:
     ]
     if taken:
         record_trim(connection, new.pattern, max(taken))
+
+
+def _configured(connection: apsw.Connection, rules: list[RetentionRow]) -> list[RetentionRow]:
+    """Return the rules without the cap and without the default rule for output."""
+    return [
+        rule
+        for rule in rules
+        if not (rule.is_cap or output_retention.is_default(connection, rule.pattern))
+    ]
 
 
 def _is_limit(value: Any) -> bool:
