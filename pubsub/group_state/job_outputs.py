@@ -16,6 +16,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 import apsw
+import msgpack
 
 from pubsub import output_retention
 from pubsub.apply import Apply
@@ -33,8 +34,7 @@ CREATE TABLE IF NOT EXISTS job_outputs(
     first_revision INTEGER NOT NULL,
     status_revision INTEGER NOT NULL,  -- of its last status event
     end_revision INTEGER NOT NULL,   -- 0 unless its last event is an end
-    origin_topic TEXT,               -- of the event that the job came from, which readers
-    origin_key TEXT                  -- must be allowed to read
+    origin BLOB NOT NULL             -- a packed OutputOrigin
 ) STRICT;
 CREATE TABLE IF NOT EXISTS job_epochs(
     id INTEGER NOT NULL,
@@ -62,6 +62,19 @@ class OutputRow(NamedTuple):
     end_revision: int
 
 
+class OutputOrigin(NamedTuple):
+    """The event and the runs that a job came from.
+
+    Readers must be allowed to read that event, and erasing any of these erases the output. Each
+    event of the job repeats them, because it can outlast the job.
+    """
+
+    topic: str | None
+    key: str | None
+    revision: int | None
+    ancestors: list[int]
+
+
 class Epoch(NamedTuple):
     """An open epoch."""
 
@@ -85,13 +98,11 @@ def find(connection: apsw.Connection, job_id: int) -> OutputRow | None:
     return None if row is None else OutputRow(*row)
 
 
-def create(
-    apply: Apply, job_id: int, origin_topic: str | None, origin_key: str | None
-) -> OutputRow:
+def create(apply: Apply, job_id: int, origin: OutputOrigin) -> OutputRow:
     """Add a job's row. The caller emits its first event next."""
     row = OutputRow(0, first_revision=apply.revision + 1, status_revision=0, end_revision=0)
-    statement = "INSERT INTO job_outputs VALUES(?, ?, ?, ?, ?, ?, ?)"
-    apply.connection.execute(statement, (job_id, *row, origin_topic, origin_key))
+    statement = "INSERT INTO job_outputs VALUES(?, ?, ?, ?, ?, ?)"
+    apply.connection.execute(statement, (job_id, *row, msgpack.packb(origin)))
     apply.followed_jobs.add(job_id)
     return row
 
@@ -126,15 +137,15 @@ def emit(
     row = apply.connection.execute(
         "UPDATE job_outputs SET next_offset = next_offset + ?5, end_revision = iif(?2, ?4, 0),"
         " status_revision = iif(?3, ?4, status_revision) WHERE id = ?1"
-        " RETURNING next_offset - ?5, origin_topic, origin_key, (SELECT g.name FROM jobs AS j"
+        " RETURNING next_offset - ?5, origin, (SELECT g.name FROM jobs AS j"
         "  JOIN consumer_groups AS g ON g.id = j.group_id WHERE j.id = ?1)",
         (job_id, kind in ENDS, kind == STATUS, apply.revision + 1, kind in COUNTED),
     ).get
     if row is None:
         return
-    offset, origin_topic, origin_key, group = row
+    offset, origin, group = row
     queue = group.removeprefix(QUEUE_PREFIX)
-    fields = (queue, job_id, offset, kind, epoch, step or None, data, origin_topic, origin_key)
+    fields = (queue, job_id, offset, kind, epoch, step or None, data, *msgpack.unpackb(origin))
     # Without a meta, because browsers read these events, and traces should not fill up with them.
     apply.emit(JOB_OUTPUT, str(job_id), fields, None)
     output_retention.note_event(apply)

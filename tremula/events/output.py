@@ -3,6 +3,7 @@
 The type of a job's last event is its final state: "completed", "dead" or "cancelled".
 """
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from tremula.events.schema import EventType, Field
@@ -13,6 +14,7 @@ DROP: Final = "drop"
 STATUS: Final = "status"
 COUNTED: Final = (WRITE, DROP)  # by the offset
 ENDS: Final = ("completed", "dead", "cancelled")
+ANY_EVENT: Final = ">"  # as `origin_topic` if that is unknown. It requires the grants for all data.
 
 OUTPUT_EVENT: Final = EventType(
     OUTPUT_TOPIC,
@@ -30,6 +32,8 @@ OUTPUT_EVENT: Final = EventType(
         ),
         "origin_topic": Field("string|null", "The topic of the event that the job came from."),
         "origin_key": Field("string|null", "The key of that event."),
+        "origin_revision": Field("integer|null", "The revision of that event."),
+        "ancestors": Field("array", "The ids of the runs above a child job.", items="integer"),
     },
 )
 
@@ -46,6 +50,8 @@ class OutputData(NamedTuple):
     data: str | None
     origin_topic: str | None
     origin_key: str | None
+    origin_revision: int | None
+    ancestors: Sequence[int]
 
     @classmethod
     def of(cls, data: tuple[object, ...]) -> "OutputData":

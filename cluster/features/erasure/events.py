@@ -52,7 +52,7 @@ from tremula.events.event import (
     with_field,
 )
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
-from tremula.events.output import OutputData
+from tremula.events.output import ANY_EVENT, OutputData
 from tremula.events.topics import OUTPUT_TOPIC
 from tremula.jobs.validation import QUEUE_PREFIX
 
@@ -210,8 +210,10 @@ class Tracer:
         if topic == _FAILED:
             failed_event = data[FailedData.REVISION : FailedData.ATTEMPTS]
             return self.is_target(*failed_event) or self.is_marked(data[FailedData.REVISION])
-        if topic in (_DEAD, OUTPUT_TOPIC):
+        if topic == _DEAD:
             return self._reaches_job(event)
+        if topic == OUTPUT_TOPIC:
+            return self._reaches_output(OutputData.of(data))
         if topic == REPLAYED:
             return self.is_marked(data[ReplayData.REVISION])
         if topic == SUBMITTED:
@@ -246,6 +248,18 @@ class Tracer:
         # The job may be deleted, and retention may have removed the submissions that led to it.
         is_named = erasure.kind == EVENT and erasure.last_revision in (job_id, event.correlation_id)
         return is_named or self.is_marked(job_id)
+
+    def _reaches_output(self, output: OutputData) -> bool:
+        """Use only what the event names, because its job and the submissions may be gone."""
+        jobs = (output.id, *output.ancestors)
+        if any(self.is_target(each, "", None) or self.is_marked(each) for each in jobs):
+            return True
+        revision, topic = output.origin_revision, output.origin_topic
+        if revision is None:
+            return False
+        if topic in (None, ANY_EVENT, KEY_CHANGED):
+            topic = WRITTEN
+        return self.is_target(revision, topic, output.origin_key) or self.is_marked(revision)
 
     def _reaches_veto_report(self, event: Event) -> bool:
         erasure = self.erasure

@@ -12,14 +12,15 @@ from typing import Any, Final
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.features.workflows import journal, origins, table
+from cluster.features.workflows.origin_table import JobOrigin
 from hooks.attempts import job_submission
 from pubsub import retention_rules
 from pubsub.group_state import job_outputs, job_tables
-from pubsub.group_state.job_outputs import WHOLE_JOB, Epoch, OutputRow
+from pubsub.group_state.job_outputs import WHOLE_JOB, Epoch, OutputOrigin, OutputRow
 from pubsub.jobs.changes import load_jobs
 from tremula.events.catalogue import TRIGGERED
-from tremula.events.event import ERASED_TEXT
-from tremula.events.output import STATUS, WRITE
+from tremula.events.event import ERASED_TEXT, expand_meta
+from tremula.events.output import ANY_EVENT, STATUS, WRITE
 from tremula.events.topics import OUTPUT_TOPIC, validate_topic
 from tremula.jobs.states import NAMES
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -30,7 +31,6 @@ from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import READY
 
-_ANY_EVENT: Final = ">"  # as an origin, it requires the grants for all data
 _PRUNED_FROM: Final = 1_024  # followed jobs in memory
 _LEASES: Final = (
     f"SELECT events, ({job_tables.IS_ERASED} AND id = j.id)"
@@ -136,20 +136,34 @@ def _row_of(apply: ApplyContext, job_id: int) -> OutputRow:
         apply.followed_jobs = job_outputs.load_followed(apply.connection)
         rows = apply.execute("SELECT count(*) FROM job_outputs").get
         pruning.created, pruning.due_at = 0, max(_PRUNED_FROM, rows)
-    return job_outputs.create(apply, job_id, *_origin_of(apply, job_id))
+    return job_outputs.create(apply, job_id, _origin_of(apply, job_id))
 
 
-def _origin_of(apply: ApplyContext, job_id: int) -> tuple[str | None, str | None]:
-    """Return the topic and the key of the event whose data the job may have."""
+def _origin_of(apply: ApplyContext, job_id: int) -> OutputOrigin:
     origin = origins.origin_of(apply.connection, job_id)
+    ancestors, parent = [], origin.parent
+    while parent is not None:
+        ancestors.append(parent)
+        parent = origins.origin_of(apply.connection, parent).parent
+    return OutputOrigin(*_event_of(apply, job_id, origin), ancestors=ancestors)
+
+
+def _event_of(
+    apply: ApplyContext, job_id: int, origin: JobOrigin
+) -> tuple[str | None, str | None, int | None]:
+    """Return the topic, the key and the revision of the event whose data the job may have."""
     summary = job_tables.summary_of(apply.connection, job_id)
     if summary.content_type != job_submission.EVENT_TYPE:
-        return (None, None) if origin.revision is None else (origin.topic or _ANY_EVENT, origin.key)
-    payload = job_tables.content_of(apply.connection, job_id).payload
+        if origin.revision is None:
+            return None, None, None
+        return origin.topic or ANY_EVENT, origin.key, origin.revision
+    content = job_tables.content_of(apply.connection, job_id)
+    payload = content.payload
+    _, _, causation_id, _, _ = expand_meta(content.meta)
     envelope = (job_submission.envelope_of(payload) if payload else summary.headers) or {}
     topic, key = envelope.get("topic"), envelope.get("key")
     # Any client can submit a job with this content type.
     is_valid = not validate_topic(topic) and (key is None or is_text(key, KEY_BYTES_MAX))
     if origin.revision is not None or topic == TRIGGERED or not is_valid:
-        return _ANY_EVENT, None
-    return topic, key
+        return ANY_EVENT, None, origin.revision or causation_id
+    return topic, key, causation_id

@@ -56,7 +56,10 @@ RELEASED: dict[str, tuple[int, str]] = {
     "hooks.job.cancelled": (1, "queue id name attempt"),
     "hooks.job.cancelling": (1, "queue id name"),
     "hooks.job.moved": (1, "queue id name previous_queue"),
-    "hooks.job.output": (1, "queue id offset type epoch step data origin_topic origin_key"),
+    "hooks.job.output": (
+        1,
+        "queue id offset type epoch step data origin_topic origin_key origin_revision ancestors",
+    ),
     "hooks.audit.changed": (1, "node request name"),
     "hooks.audit.refused": (1, "node principal grant requests"),
     "hooks.audit.commands_ran": (1, "node handler commands failed"),

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from pubsub import retention
+from cluster.features.workflows import origin_table
+from pubsub import retention, retention_rules
 from tests.cluster.features.workflows.journal_state import select
 from tests.cluster.features.workflows.run_worker import Worker
 from tests.harness.entries import Driver
@@ -58,6 +59,13 @@ def expire_output(driver: Driver) -> None:
     driver.do("put", "k", b"the newest event always stays")
     while retention.is_due(driver.connection, driver.wall_ms):
         driver.do("retention.trim", 100)
+
+
+def erase(driver: Driver, revision: int) -> None:
+    assert not isinstance(driver.do("erasure.start", None, revision), Rejection)
+    for _ in range(10):
+        driver.elapsed_ms += 2_500
+        driver.do("erasure.step", driver.elapsed_ms)
 
 
 def test_a_job_without_output_or_followers_has_no_events_rows_or_rule(job: Writer) -> None:
@@ -184,7 +192,6 @@ def test_retention_of_output_does_not_concern_other_readers(job: Writer) -> None
     assert not job.events(), "the group does not hold it back"
     assert retention.compacted(driver.connection, ">", 1) is None
     assert retention.compacted(driver.connection, OUTPUT_TOPIC, 1) is not None
-    assert driver.do("retention.delete", OUTPUT_TOPIC).code == "malformed"
     for _ in range(2):
         driver.do("put", "k", b"")
     assert not retention.is_due(driver.connection, driver.wall_ms + 2 * OUTPUT_KEEP_MS)
@@ -202,10 +209,7 @@ def test_an_erasure_of_the_job_reaches_its_output_and_what_it_still_writes(job: 
     driver = job.driver
     job.do("note", [], [], '"secret status"')
     job.write("secret text", "secret step")
-    assert not isinstance(driver.do("erasure.start", None, job.id), Rejection)
-    for _ in range(10):
-        driver.elapsed_ms += 2_500
-        driver.do("erasure.step", driver.elapsed_ms)
+    erase(driver, job.id)
     assert job.write("secret again", "secret step", batch=1) is True
     assert "secret" not in repr(job.events())
     assert job.follow().has_gap
@@ -237,3 +241,42 @@ def test_removing_a_queue_ends_the_followers_of_its_unfinished_jobs(job: Writer)
 def test_a_held_upgrade_refuses_output() -> None:
     """A member of the last release could not apply it."""
     assert Writer(Driver(version=15)).write("text") == "unknown_operation"
+
+
+def test_the_default_retention_is_not_listed_and_returns_when_a_rule_is_deleted(
+    job: Writer,
+) -> None:
+    """Following a job, as the dashboard does, leaves the rules as the operator has set them."""
+    driver = job.driver
+
+    def patterns() -> list[str]:
+        return [rule["pattern"] for rule in retention_rules.listing(driver.connection)]
+
+    job.follow()
+    assert not patterns()
+    assert driver.do("retention.delete", OUTPUT_TOPIC).code == "unknown_rule"
+    assert driver.do("retention.set", OUTPUT_TOPIC, None) is True
+    job.write("text")
+    expire_output(driver)
+    assert (patterns(), job.follow().text()) == ([OUTPUT_TOPIC], "text")
+    assert driver.do("retention.delete", OUTPUT_TOPIC) is True
+    expire_output(driver)
+    assert not patterns()
+    assert not job.events()
+
+
+def test_an_erasure_of_an_ancestor_reaches_the_output_of_a_deleted_job(job: Writer) -> None:
+    """Its origin and its submission are gone by then, so only its output can name the ancestor."""
+    driver = job.driver
+    job.spawn(1)
+    driver.do("group.join", "job.kids", "w", 3_600_000)
+    token, _, ((child, *_),) = driver.do("group.fetch", "job.kids", "w", 1, 1)
+    assert driver.do("job.output", "kids", child, token, "", 0, 0, '["secret"]') is True
+    driver.do("queue.remove", "kids")
+    origin_table.forget(driver.connection, child)
+    driver.do("retention.set", "hooks.job.*", 1)
+    driver.wall_ms += 1_000
+    driver.do("retention.trim", 100)
+    assert "secret" in repr(job.events())
+    erase(driver, job.id)
+    assert "secret" not in repr(job.events())
