@@ -126,8 +126,11 @@ async function* read(
 ): AsyncGenerator<Event | "gap", void> {
   let selection: Selection | undefined;
   let secret: string | null = null;
+  let hasExpired = false; // the gateway has just refused an old ticket, so it is available
   for (let failures = 0; ; failures++) {
-    await pause(BACKOFF_MS[Math.min(failures, BACKOFF_MS.length - 1)]!, options.signal);
+    const backoff = hasExpired ? 0 : BACKOFF_MS[Math.min(failures, BACKOFF_MS.length - 1)]!;
+    hasExpired = false;
+    await pause(backoff, options.signal);
     const connection = new Connection(options.signal);
     try {
       const isNewTicket = secret === null;
@@ -147,6 +150,7 @@ async function* read(
           const isRefused = isNewTicket && [400, 403, 404].includes(response.status);
           if (isRefused || code === "history_changed") throw new Refused(response.status, detail);
           if (response.ok || isPermanent(response.status)) secret = null;
+          hasExpired = !isNewTicket && response.status === 401;
           if (code === "compacted") {
             selection!.after = integer(line, "first_revision") - 1n;
             yield "gap";

@@ -61,3 +61,20 @@ test("a page subscribes to one key, until it aborts", async () => {
   const other = subscribe({ ...backend("/tickets", selection), ...selection, key: "42" });
   await assert.rejects(other.next(), { name: "Refused", status: 403 });
 });
+
+test("a page renews a ticket that has expired in an outage without a further backoff", async (t) => {
+  const responses = [
+    new Response('{"kind": "unreachable"}', { status: 503 }),
+    new Response('{"kind": "unauthorized"}', { status: 401 }),
+    new Response('{"event": {"revision": 2}}\n'),
+  ];
+  t.mock.method(globalThis, "fetch", async () => responses.shift()!);
+  t.mock.method(Math, "random", () => 0);
+  const timers = t.mock.method(globalThis, "setTimeout");
+  const ticket = async () => new Response('{"ticket": "secret", "revision": 1}');
+  const events = subscribe({ ticket, pattern: "rooms.*" });
+  assert.deepEqual((await events.next()).value, { revision: 2n });
+  await events.return();
+  const delays = timers.mock.calls.map((call) => call.arguments[1]);
+  assert.ok(delays.includes(125) && !delays.includes(250), `${delays}`);
+});
