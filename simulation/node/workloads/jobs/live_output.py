@@ -182,5 +182,7 @@ class Submitter(RoundsClient[LiveOutput]):
                     raise Violation(f"the output of a stale worker was accepted: {arguments}")
 
     async def finish(self, client: Client) -> bool:
-        """See `RoundsClient`."""
-        return True
+        """Play a further round if the faults have prevented every submission."""
+        if not self.workload.transcripts:
+            await self.play_round(client)
+        return bool(self.workload.transcripts)

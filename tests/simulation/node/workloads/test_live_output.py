@@ -5,9 +5,8 @@ import pytest
 from simulation.node.workloads.jobs.live_output import LiveOutput
 from simulation.node.world import World
 
-SEEDS = [
-    pytest.param(n, marks=pytest.mark.full if n > 1 else pytest.mark.slow) for n in range(1, 9)
-]
+# With seed 0, the first job is submitted only after the faults.
+SEEDS = [pytest.param(n, marks=pytest.mark.slow if n == 1 else pytest.mark.full) for n in range(8)]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
