@@ -12,6 +12,7 @@ from hooks.limits import limit
 from tremula.limits.keys import REQUEST_BYTES_MAX
 
 MIB = 1024 * 1024
+VIEWERS_MAX = 8_192  # without `viewers_max`. They take about 250 MiB.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,7 +21,8 @@ class GatewayLimits:
 
     # nginx allows 512 per worker.
     connections_max: int = limit(
-        1_024, "Open connections, besides viewers. The default on the etcd port is 16384."
+        1_024,
+        "Open connections; for viewers see `viewers_max`. The default on the etcd port is 16384.",
     )
     address_connections_max: int = limit(
         512, "Open connections from one IP address. The default on the etcd port is 12288."
@@ -29,10 +31,13 @@ class GatewayLimits:
     caller_requests_max: int = limit(256, "Concurrent requests per caller, even waiting ones.")
     caller_streams_max: int = limit(256, "Streams and WebSockets per caller.")
     callers_max: int = limit(128, "Most recent callers that keep a connection to the nodes.")
-    # They take about 250 MiB.
-    viewers_max: int = limit(8_192, "Streams and WebSockets with a ticket, if descriptors allow.")
+    viewers_max: int = limit(
+        0,
+        "Viewers: streams and WebSockets with a ticket. 0 means 8192, and that `connections_max`,"
+        " `tickets_max` and `caller_streams_max` limit viewers if you have changed them.",
+    )
     # A quarter of the connections that a node accepts.
-    tickets_max: int = limit(256, "Tickets with a connection of their own, to nodes before 0.9.")
+    tickets_max: int = limit(256, "Tickets in use with nodes before 0.9; also see `viewers_max`.")
     # Guessing is slowed down; a valid token is not affected.
     refusals_per_s_max: int = limit(10, "Invalid tokens per second from one IP address.")
     # Apache allows 8 KiB for each line, nginx 32 KiB in total.
@@ -44,11 +49,18 @@ class GatewayLimits:
     body_ms_max: int = limit(60_000, "Time to receive the body.")
     idle_ms_max: int = limit(60_000, "Time that an idle connection stays open.")
 
+    def applies_to_viewers(self, name: str) -> bool:
+        """Return whether a limit from before `viewers_max` was changed, and is not replaced by it.
+
+        Their defaults would allow only a few hundred viewers.
+        """
+        return not self.viewers_max and getattr(self, name) != getattr(GatewayLimits(), name)
+
     def __post_init__(self) -> None:
         """Check the relations between the limits."""
         assert 0 < self.address_connections_max <= self.connections_max
         assert min(self.caller_requests_max, self.caller_streams_max, self.callers_max) > 0
-        assert min(self.refusals_per_s_max, self.tickets_max, self.viewers_max) > 0
+        assert min(self.refusals_per_s_max, self.tickets_max) > 0
         assert self.head_bytes_max >= 1024, "browsers send 1 KiB of headers"
         assert 0 < self.body_bytes_max <= min(REQUEST_BYTES_MAX, self.bodies_bytes_max)
         assert min(self.head_ms_max, self.body_ms_max, self.idle_ms_max) >= 1_000

@@ -58,7 +58,8 @@ VERIFICATIONS_MAX: Final = 32
 """Tokens that are being verified at one time. JWTs are counted separately, because they may wait
 for an identity provider that is down. So are viewers, which may come by the thousand."""
 VERIFICATIONS_WAITING_MAX: Final = 1_024
-"""Tokens that are being verified or are queued for it, as when many tenants connect together."""
+"""Tokens that are being verified or are queued for it, as when many tenants connect together.
+Viewers are exempt: their slots limit them, and all of them return together after a restart."""
 CAPACITY_WAIT_S: Final = 2.0
 """How long a new token waits while the clients of all others are in use."""
 CLEANUP_INTERVAL_S: Final = 30.0
@@ -303,7 +304,7 @@ class Callers:
         """Verify a token. Concurrent requests with the same token share one attempt."""
         verification, queue = self._verifications.get(key), credentials.queue
         if verification is None:
-            if self._queued[queue] >= VERIFICATIONS_WAITING_MAX:
+            if self._queued[queue] >= VERIFICATIONS_WAITING_MAX and not credentials.is_viewer:
                 raise Overloaded(_TO_VERIFY, VERIFICATIONS_WAITING_MAX)
             self._queued[queue] += 1
             verification = asyncio.create_task(self._verify_in_turn(key, credentials))

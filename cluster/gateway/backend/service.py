@@ -19,6 +19,7 @@ from starlette.requests import HTTPConnection
 from starlette.types import Scope
 
 from cluster.core.config.gateway import Settings
+from cluster.core.config.gateway_limits import VIEWERS_MAX
 from cluster.core.metrics.counters import RateLimitedCounters
 from cluster.core.net import descriptors
 from cluster.core.node.refusals import Limit, Refusals
@@ -55,7 +56,8 @@ class Service:
         self._requires_token = settings.requires_token  # cached, because it parses addresses
         limits = settings.limits
         self.callers = callers = Callers(nodes.client, limits.callers_max, limits.tickets_max)
-        self.rate_limiter = RateLimiter(limits, _raise_descriptor_limit())
+        has_proxy = bool(settings.trusted_proxies)
+        self.rate_limiter = RateLimiter(limits, _raise_descriptor_limit(), has_proxy=has_proxy)
         self.refusals = Refusals(title, self._warn_of_refusals, monotonic)
         self.send_heartbeat: Callable[[], None] = lambda: None
         callers.on_full = self.rate_limiter.on_full = self.report_full
@@ -147,7 +149,8 @@ class Service:
         if key == DESCRIPTORS:
             limit = Limit.of_descriptors()
         else:
-            limit = Limit.configured("gateway", key, getattr(self.settings.limits, key))
+            value = getattr(self.settings.limits, key) or VIEWERS_MAX  # only that one can be 0
+            limit = Limit.configured("gateway", key, value)
         self.refusals.record(limit, address)
 
     def _warn_of_refusals(self, text: str) -> None:

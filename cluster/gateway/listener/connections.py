@@ -2,6 +2,9 @@
 
 The protocol classes here extend uvicorn's: each connection takes a slot when it opens, and releases
 it when it closes. A connection that gets no slot receives 429 or 503.
+
+Viewers do not count against `connections_max`, but only a request shows who is one. So a trusted
+proxy may open further connections, as after a restart. Each is refused unless it is a viewer's.
 """
 
 from __future__ import annotations
@@ -15,11 +18,13 @@ from typing import Any, Final, cast
 import uvloop
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 
+from cluster.core.machine.access.secrets import TICKET_PREFIX
 from cluster.core.net import descriptors
 from cluster.core.net.network import HANDSHAKE_TIMEOUT_S
 from cluster.core.node.refusals import Limit
 from cluster.gateway.backend.service import Service
 from cluster.gateway.listener.framing import FramedProtocol, closing_response
+from cluster.gateway.requests.route_call import STREAM_PATH
 
 TOO_MANY: Final = "there are too many connections"
 _SETTINGS: Final = {
@@ -34,8 +39,8 @@ REFUSED_MAX: Final = 64
 class ConnectionSlots:
     """Counts connections.
 
-    A trusted proxy is exempt from the limit per address. Viewers have a total limit of their own,
-    so that they cannot crowd out other callers.
+    A trusted proxy is exempt from the limit per address. By default, viewers have a total limit of
+    their own, so that they cannot crowd out other callers.
     """
 
     def __init__(self, service: Service) -> None:
@@ -46,10 +51,22 @@ class ConnectionSlots:
         self._by_address: dict[str, set[asyncio.BaseTransport]] = {}
         self._refused: deque[asyncio.BaseTransport] = deque()
 
-    def acquire(self, address: str, connection: asyncio.BaseTransport) -> HTTPStatus | None:
+    @property
+    def is_full(self) -> bool:
+        """Whether `connections_max` is reached."""
+        limiter = self._service.rate_limiter
+        exempt = min(limiter.viewers, limiter.viewer_connections_max)
+        return self._count - exempt >= self.limits.connections_max
+
+    def acquire(
+        self, address: str, connection: asyncio.BaseTransport, *, may_be_viewer: bool
+    ) -> HTTPStatus | None:
         """Take a slot for a connection, or return the status with which to refuse it."""
         taken = self._by_address.get(address, set())
-        if self._count - self._service.rate_limiter.viewers >= self.limits.connections_max:
+        total_max = self.limits.connections_max + self._service.rate_limiter.viewer_connections_max
+        if self.is_full and not (
+            may_be_viewer and self._count < total_max and self._is_proxy(address)
+        ):
             self._service.report_full("connections_max", address)
             return HTTPStatus.SERVICE_UNAVAILABLE
         number = connection.get_extra_info("socket").fileno()
@@ -140,13 +157,27 @@ class GatewayConnection(FramedProtocol):
     """An HTTP connection."""
 
     slots: ConnectionSlots
+    _must_be_viewer = False  # it has got a slot beyond `connections_max`
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(
             cast("asyncio.Transport", _CoalescingTransport(transport, self.loop))
         )
-        refusal = self.slots.acquire(_address(self), self.transport)
+        self._must_be_viewer = self.slots.is_full
+        self._acquire_slot(may_be_viewer=True)
+
+    def data_received(self, data: bytes) -> None:
+        if self._must_be_viewer:
+            self._must_be_viewer = False
+            if not _is_viewer_request(data):
+                self.slots.release(_address(self), self.transport)
+                self._acquire_slot(may_be_viewer=False)
+        super().data_received(data)
+
+    def _acquire_slot(self, *, may_be_viewer: bool) -> None:
+        refusal = self.slots.acquire(_address(self), self.transport, may_be_viewer=may_be_viewer)
         if refusal is not None:
+            self._must_be_viewer = False
             self.slots.add_refused(self.transport)
             detail = f"{TOO_MANY}; see {_SETTINGS[refusal]}"
             self.on_refused(closing_response(refusal, detail, b"Retry-After: %d" % RETRY_AFTER_S))
@@ -176,6 +207,11 @@ def protocols(
     """Return uvicorn's protocol classes for HTTP and WebSocket connections."""
     shared = {"slots": slots, "limits": slots.limits}
     return type("Http", (http,), shared), type("WebSocket", (Socket,), shared)
+
+
+def _is_viewer_request(head: bytes) -> bool:
+    """Check the first bytes of a connection. A proxy sends the whole head at once."""
+    return head.startswith(f"GET {STREAM_PATH}".encode()) and TICKET_PREFIX.encode() in head
 
 
 def _address(connection: Any) -> str:

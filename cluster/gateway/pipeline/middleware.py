@@ -102,10 +102,7 @@ class Middleware:
     ) -> AbstractContextManager[None]:
         """Take a slot of the caller: its token if that is known, and otherwise its address."""
         if ticket is not None:
-            # Without a proxy, an address has few connections, and its tokens need some of them.
-            address = address_of(request)
-            owner = (address, ticket) if self._settings.trusted_proxies else address
-            return self.service.rate_limiter.viewer_slot(address, owner, now)
+            return self.service.rate_limiter.viewer_slot(address_of(request), ticket, now)
         caller = known_caller(request, self.service.callers) or address_of(request)
         is_stream = request.scope["path"] == STREAM_PATH
         return self.service.rate_limiter.slot(caller, now, is_stream=is_stream)

@@ -5,26 +5,31 @@
 
 The client chooses `id`. A subscription gets the same messages as a stream. Its first one is a
 bookmark once a node has confirmed it, or else an error.
+
+A WebSocket with a ticket holds a viewer's slot, so it is closed when its ticket is no longer valid.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing, closing, suppress
+from contextlib import AbstractContextManager, aclosing, closing, nullcontext, suppress
 from typing import Any, Final
 
-from starlette.status import WS_1011_INTERNAL_ERROR
+from starlette.status import WS_1008_POLICY_VIOLATION, WS_1011_INTERNAL_ERROR
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from cluster.gateway.backend.callers import SUBPROTOCOL, GatewayCaller
-from cluster.gateway.backend.service import Service
-from cluster.gateway.backend.subscriptions import Selection
+from cluster.gateway.backend.callers import SUBPROTOCOL, GatewayCaller, ticket_of
+from cluster.gateway.backend.service import Service, address_of
+from cluster.gateway.backend.subscriptions import Selection, Wakeup
 from cluster.gateway.protocol.bodies import dumps, loads
 from cluster.gateway.routes.streams import error_fields, messages, wait_confirmed
-from tremula.errors import Malformed, TremulaError
+from tremula.errors import Malformed, Overloaded, TremulaError, Unauthorized
 
 SUBSCRIPTIONS_MAX: Final = 32
+TICKET_CHECK_INTERVAL_S: Final = 30.0
+"""How often the ticket of a WebSocket without subscriptions is checked."""
 _FIELDS: Final = ("id", "pattern", "key", "after")
+_TICKET_REFUSED: Final = "the ticket has expired or was revoked"
 
 
 class Socket:
@@ -35,18 +40,44 @@ class Socket:
         self._service = service
         self._caller = caller
         self._subscriptions: dict[int, asyncio.Task[None]] = {}
+        self._ticket = ticket_of(websocket)
+        self._check_due = Wakeup()  # of the ticket
 
     async def serve(self) -> None:
         """Handle messages until the client disconnects."""
         is_offered = SUBPROTOCOL in self._websocket.scope["subprotocols"]
         await self._websocket.accept(SUBPROTOCOL if is_offered else None)  # never the token
+        ticket = self._ticket
+        checks = [asyncio.create_task(self._close_when_refused(ticket))] if ticket else []
         try:
             while (message := await self._websocket.receive())["type"] == "websocket.receive":
                 await self._handle(message.get("text"))
                 await asyncio.sleep(0)  # one read may hold thousands of messages
         finally:
-            for task in [*self._subscriptions.values()]:
+            for task in [*checks, *self._subscriptions.values()]:
                 task.cancel()
+
+    async def _close_when_refused(self, ticket: str) -> None:
+        """Check the ticket while there is no subscription, for which the node would check it."""
+        loop = asyncio.get_running_loop()
+        while True:
+            timer = loop.call_later(TICKET_CHECK_INTERVAL_S, self._check_due.set)
+            try:
+                await self._check_due.wait()
+            finally:
+                timer.cancel()
+            if not self._subscriptions and await self._is_refused(ticket):
+                with suppress(WebSocketDisconnect, RuntimeError):  # closed meanwhile
+                    await self._websocket.close(WS_1008_POLICY_VIOLATION, _TICKET_REFUSED)
+                return
+
+    async def _is_refused(self, ticket: str) -> bool:
+        try:
+            async with self._service.callers.caller(ticket, is_viewer=True) as caller:
+                await caller.check("ping")
+        except TremulaError as error:
+            return isinstance(error, Unauthorized)
+        return False
 
     async def _handle(self, text: str | None) -> None:
         subscription_id: Any = None
@@ -85,23 +116,38 @@ class Socket:
 
     async def _follow(self, subscription_id: int, selection: Selection, after: int | None) -> None:
         try:
-            events = self._service.subscribe(self._websocket, self._caller, selection, after)
-            with closing(events):
-                await wait_confirmed(events, self._service)
-                async with aclosing(messages(events, self._service)) as batches:
-                    async for batch in batches:
-                        for kind, _, content in batch:
-                            if content:
-                                await self._send(subscription_id, kind, content)
+            with self._acquire_slot():
+                await self._send_messages(subscription_id, selection, after)
+        except Overloaded as error:
+            await self._send(subscription_id, "error", dumps(error_fields(error)))
         except Exception as error:
             self._service.report_fault(self._websocket.scope, error)
             await self._websocket.close(WS_1011_INTERNAL_ERROR)
+
+    def _acquire_slot(self) -> AbstractContextManager[None]:
+        if self._ticket is None:  # the node limits the subscriptions of a token's connection
+            return nullcontext()
+        address = address_of(self._websocket)
+        return self._service.rate_limiter.subscription_slot(address, self._ticket)
+
+    async def _send_messages(
+        self, subscription_id: int, selection: Selection, after: int | None
+    ) -> None:
+        events = self._service.subscribe(self._websocket, self._caller, selection, after)
+        with closing(events):
+            await wait_confirmed(events, self._service)
+            async with aclosing(messages(events, self._service)) as batches:
+                async for batch in batches:
+                    for kind, _, content in batch:
+                        if content:
+                            await self._send(subscription_id, kind, content)
 
     def _forget(self, subscription_id: int, task: asyncio.Task[None]) -> None:
         """Free the id of a finished subscription, so that the client can reuse it after
         `compacted`."""
         if self._subscriptions.get(subscription_id) is task:
             del self._subscriptions[subscription_id]
+            self._check_due.set()
 
     async def _send(self, subscription_id: Any, kind: str, content: bytes) -> None:
         """Send a message whose content is JSON already."""

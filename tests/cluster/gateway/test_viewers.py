@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 import trio
-from websockets.exceptions import InvalidStatus
+from websockets.exceptions import ConnectionClosedError, InvalidStatus
 from websockets.sync.client import connect
 
 from cluster.core.node.node import Node
@@ -52,6 +52,9 @@ class Site(NamedTuple):
         return str(
             self.api("POST", "/tickets", body, Authorization=f"Bearer {token}").json["ticket"]
         )
+
+    def socket_url(self, ticket: str) -> str:
+        return f"ws://127.0.0.1:{self.api.port}{STREAM_PATH}?ticket={ticket}"
 
     @contextmanager
     def view(
@@ -123,6 +126,30 @@ def test_a_ticket_ends_alone(site: Site, served: tuple[Site, Node]) -> None:
         assert {stream.caller for stream in [*server.streams.active]} == {shared}
 
 
+def test_a_socket_is_closed_after_its_ticket_is_revoked(site: Site) -> None:
+    """It would otherwise keep a viewer's slot."""
+    with connect(site.socket_url(site.ticket("socket"))) as page:
+        page.send(json.dumps({"subscribe": {"id": 1, "pattern": "room"}}))
+        assert "bookmark" in json.loads(page.recv(TIMEOUT_S))
+        site.admin.tokens.revoke("socket")
+        site.admin.publish("room", b"")
+        assert json.loads(page.recv(TIMEOUT_S))["error"]["kind"] == "unauthorized"
+        with pytest.raises(ConnectionClosedError, match="1008"):
+            page.recv(TIMEOUT_S)
+
+
+def test_the_ticket_of_a_deleted_job_reports_that(site: Site) -> None:
+    """It does not reveal whether another job exists."""
+    token = site.admin.tokens.create("web", ["jobs.read:deleted"])["token"]
+    job_id, _ = site.admin.request("job.submit", ["deleted", "job", b""])
+    path = f"/queues/deleted/jobs/{job_id}/ticket"
+    ticket = site.api("POST", path, {}, Authorization=f"Bearer {token}").json["ticket"]
+    site.admin.request("queue.remove", ["deleted"])
+    path = f"/events/stream?pattern=hooks.job.output&ticket={ticket}&key="
+    own, other = (site.api("GET", f"{path}{key}") for key in (job_id, job_id + 1))
+    assert (own.status, own.json["code"], other.status) == (404, "unknown_job", 403)
+
+
 def test_a_shared_connection_lends_no_rights(site: Site) -> None:
     """Each viewer has only the rights of its own ticket."""
     with site.view(site.ticket("wide", "room")):
@@ -130,7 +157,7 @@ def test_a_shared_connection_lends_no_rights(site: Site) -> None:
         assert site.api("HEAD", f"/events/stream?pattern=room&ticket={narrow}").status == 403
         assert site.api("HEAD", "/events/stream?pattern=room&ticket=trt_x").status == 401
         with pytest.raises(InvalidStatus, match="401"):
-            connect(f"ws://127.0.0.1:{site.api.port}{STREAM_PATH}?ticket=trt_x")
+            connect(site.socket_url("trt_x"))
 
 
 @pytest.mark.slow
@@ -162,6 +189,23 @@ def test_viewers_have_a_limit_of_their_own(site: Site) -> None:
         assert site.api("GET", "/whoami", Authorization=f"Bearer {token}").status == 200
         revision = site.admin.publish("room", b"")
         assert {next(each) for each in views} == {revision}
+
+
+def test_viewers_may_connect_before_any_sends_its_request(site: Site) -> None:
+    """A proxy does that after a restart. Other callers are still held to `connections_max`."""
+    tickets = [site.ticket(f"burst-{number}") for number in range(5)] * 2
+    with ExitStack() as stack:
+        connections = [
+            HTTPConnection("127.0.0.1", site.api.port, timeout=TIMEOUT_S) for _ in range(11)
+        ]
+        for connection in connections:
+            stack.enter_context(closing(connection)).connect()
+        other = connections.pop()
+        other.request("GET", "/livez")
+        assert stack.enter_context(other.getresponse()).status == 503
+        for connection, ticket in zip(connections, tickets, strict=True):
+            connection.request("GET", f"{STREAM_PATH}?pattern=room&ticket={ticket}")
+            assert stack.enter_context(connection.getresponse()).status == 200
 
 
 @pytest.mark.slow
@@ -214,12 +258,13 @@ async def test_streams_open_during_an_outage(tmp_path: Path) -> None:
 
     def run() -> None:
         with site_at(str(cluster.endpoint("a")), cluster.nodes["a"].data_dir) as site:
-            ticket = site.ticket("patient")
+            ticket, other = site.ticket("resumed"), site.ticket("new")
             seen, missed = (site.admin.publish("room", b"") for _ in range(2))
-            with site.view(ticket), ExitStack() as stack, ThreadPoolExecutor() as threads:
+            with site.view(ticket), site.view(other), ExitStack() as stack:
                 trio.from_thread.run(cluster.kill, "a")
-                views = site.view(ticket, headers={"Last-Event-ID": str(seen)}), site.view(ticket)
-                resumed, new = threads.map(stack.enter_context, views)
+                views = site.view(ticket, headers={"Last-Event-ID": str(seen)}), site.view(other)
+                with ThreadPoolExecutor() as threads:
+                    resumed, new = threads.map(stack.enter_context, views)
                 trio.from_thread.run(cluster.start, "a")
                 revision = site.admin.publish("room", b"")
                 assert (next(resumed), next(resumed), next(new)) == (missed, revision, revision)

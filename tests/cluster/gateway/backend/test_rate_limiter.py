@@ -64,3 +64,45 @@ def test_token_guessing_is_throttled() -> None:
         limiter.check_guessing("10.0.0.1", 0.1)
     limiter.check_guessing("10.0.0.2", 0.1)
     limiter.check_guessing("10.0.0.1", 1)
+
+
+def admit_viewers(limiter: RateLimiter, count: int) -> tuple[int, str]:
+    """Open viewers from one address, each with its own ticket, until one is refused."""
+    with ExitStack() as stack:
+        for number in range(count):
+            try:
+                stack.enter_context(limiter.viewer_slot("10.0.0.1", f"ticket {number}", 0))
+            except Overloaded as error:
+                return number, error.queue.partition("(")[2].removesuffix(")")
+    return count, ""
+
+
+@pytest.mark.parametrize("name", ["tickets_max", "connections_max", "caller_streams_max"])
+def test_a_changed_limit_applies_to_viewers_unless_viewers_max_is_set(name: str) -> None:
+    """A configuration for release 0.8 keeps its effect, and the refusal names the setting."""
+    limiter = RateLimiter(GatewayLimits(**{name: 600}), has_proxy=True)
+    for _ in range(2):
+        assert admit_viewers(limiter, 800) == (600, name)
+    assert limiter.viewer_connections_max == (0 if name == "connections_max" else 8_192)
+    limiter = RateLimiter(GatewayLimits(viewers_max=700, **{name: 600}), has_proxy=True)
+    assert admit_viewers(limiter, 800) == (700, "viewers_max")
+
+
+def test_the_defaults_allow_thousands_of_viewers_behind_a_proxy() -> None:
+    """The limit on open files may allow fewer."""
+    limits = GatewayLimits()
+    assert admit_viewers(RateLimiter(limits, has_proxy=True), 9_000) == (8_192, "viewers_max")
+    limiter = RateLimiter(limits, 2_024, has_proxy=True)
+    assert admit_viewers(limiter, 9_000) == (1_012, "the limit on open files")
+
+
+def test_the_sockets_of_a_ticket_share_a_quota_of_subscriptions() -> None:
+    """Other tickets are not affected, and a subscription that ends frees its slot."""
+    limiter = RateLimiter(GatewayLimits(caller_streams_max=1))
+    with ExitStack() as stack:
+        for ticket in [*["greedy"] * 256, "other"]:
+            stack.enter_context(limiter.subscription_slot("10.0.0.1", ticket))
+        with pytest.raises(Overloaded):
+            stack.enter_context(limiter.subscription_slot("10.0.0.1", "greedy"))
+    with limiter.subscription_slot("10.0.0.1", "greedy"):
+        pass
