@@ -33,7 +33,7 @@ OUTPUT_EVENT: Final = EventType(
         "origin_topic": Field("string|null", "The topic of the event that the job came from."),
         "origin_key": Field("string|null", "The key of that event."),
         "origin_revision": Field("integer|null", "The revision of that event."),
-        "ancestors": Field("array", "The ids of the runs above a child job.", items="integer"),
+        "ancestors": Field("array", "The ids of the nearest runs above a child.", items="integer"),
     },
 )
 

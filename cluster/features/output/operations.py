@@ -26,7 +26,7 @@ from tremula.jobs.states import NAMES
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.keys import KEY_BYTES_MAX
-from tremula.limits.output import OUTPUT_BATCH_BYTES_MAX
+from tremula.limits.output import OUTPUT_ANCESTORS_MAX, OUTPUT_BATCH_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import READY
@@ -142,7 +142,7 @@ def _row_of(apply: ApplyContext, job_id: int) -> OutputRow:
 def _origin_of(apply: ApplyContext, job_id: int) -> OutputOrigin:
     origin = origins.origin_of(apply.connection, job_id)
     ancestors, parent = [], origin.parent
-    while parent is not None:
+    while parent is not None and len(ancestors) < OUTPUT_ANCESTORS_MAX:
         ancestors.append(parent)
         parent = origins.origin_of(apply.connection, parent).parent
     return OutputOrigin(*_event_of(apply, job_id, origin), ancestors=ancestors)
