@@ -1,7 +1,8 @@
 """The retention rule of the jobs' live output.
 
 Unless an operator has set one, the first such event creates a *default* rule. That is stored and
-applied like any other, but it is not listed, because merely following a job can cause it.
+applied like any other, but it is not listed, because merely following a job can cause it. It is
+deleted with the last event of output.
 
 A rule reads all of the log as it ages. This one reads only the stretches that have output, so that
 a cluster which once had some does not pay for it for ever. The *tail* is its newest event.
@@ -38,6 +39,17 @@ def is_default(connection: apsw.Connection, pattern: object) -> bool:
 def set_default(connection: apsw.Connection, has_default_rule: bool) -> None:
     """Record whether the rule is the default one."""
     connection.execute("UPDATE job_output_tail SET has_default_rule = ?", (has_default_rule,))
+
+
+def delete_unused_default(connection: apsw.Connection) -> None:
+    """Delete the default rule if it has removed all output."""
+    connection.execute(
+        "DELETE FROM retention_rules WHERE pattern = ?"
+        " AND gone_to >= (SELECT revision FROM job_output_tail WHERE has_default_rule)",
+        (OUTPUT_TOPIC,),
+    )
+    if connection.changes():
+        connection.execute("DELETE FROM job_output_tail")
 
 
 def note_event(apply: Apply) -> None:

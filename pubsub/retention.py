@@ -115,6 +115,7 @@ def trim(apply: Apply, batches_max: Any) -> int | Rejection:
                 _report_lost_events(apply, trim_pass, found)
         losses.store()
     store(connection, [rule for rule, row in zip(rules, before, strict=True) if rule.row() != row])
+    output_retention.delete_unused_default(connection)
     return removed
 
 

@@ -282,6 +282,7 @@ def delete_rule(apply: Apply, pattern: Any) -> bool | Rejection:
         known.max_age_ms, known.max_events, known.max_bytes = OUTPUT_KEEP_MS, None, None
         store(apply.connection, [known])
         output_retention.set_default(apply.connection, True)
+        output_retention.delete_unused_default(apply.connection)
         return True
     apply.connection.execute("DELETE FROM retention_rules WHERE pattern = ?", (pattern,))
     changed: list[RetentionRow] = []

@@ -184,7 +184,7 @@ def test_a_follower_that_begins_after_retention_gets_a_gap_the_status_and_the_en
 
 
 def test_retention_of_output_does_not_concern_other_readers(job: Writer) -> None:
-    """They get no `Compacted`, and the rule rests once all output is gone."""
+    """They get no `Compacted`, and retention is idle once all output is gone."""
     driver = job.driver
     assert not isinstance(driver.do("group.define", "all", ">", 1, "earliest", 0), Rejection)
     job.write("text")
@@ -260,9 +260,10 @@ def test_the_default_retention_is_not_listed_and_returns_when_a_rule_is_deleted(
     expire_output(driver)
     assert (patterns(), job.follow().text()) == ([OUTPUT_TOPIC], "text")
     assert driver.do("retention.delete", OUTPUT_TOPIC) is True
-    expire_output(driver)
     assert not patterns()
+    expire_output(driver)
     assert not job.events()
+    assert not driver.rows()["retention_rules"], "the default rule is deleted with the last output"
 
 
 def test_an_erasure_of_an_ancestor_reaches_the_output_of_a_deleted_job(job: Writer) -> None:
