@@ -1,6 +1,6 @@
 """The web server. It starts runs and creates tickets; the tokens do not pass through it.
 
-Whoever knows the random id of a conversation may follow it, and decide its approvals. A real
+Any user with the random id of a conversation may follow it, and decide its approvals. A real
 application checks its own session in each route.
 """
 

@@ -1,4 +1,4 @@
-"""What a follower of a job gets, and the reader's protocol that derives it from the job's events.
+"""The updates that a job's follower gets, and the protocol that derives them from its events.
 
 docs/reference/live-output.md specifies the protocol. This module does no I/O.
 """

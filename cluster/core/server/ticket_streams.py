@@ -26,7 +26,7 @@ from tremula.events.topics import OUTPUT_TOPIC
 from tremula.protocol import BOOKMARK, TICKET_STREAMS
 
 LINGER_S: Final = 2.0
-"""How long a shared connection outlasts its last ticket, so that its streams end by themselves."""
+"""How long a shared connection outlasts its last ticket, so that each stream gets its error."""
 
 
 def check(context: ReadContext, caller: Caller, ticket: str) -> None:

@@ -73,7 +73,7 @@ _SHARED: Final = b"shared"  # the key of the shared client
 
 
 class _Credentials(NamedTuple):
-    """What a client is opened with."""
+    """The credentials with which a client is opened."""
 
     token: str
     certificate: Certificate

@@ -20,7 +20,7 @@ async function follow(api, token, pattern, onEvent, after) {
   // Bookmarks keep a quiet page ahead of retention.
   source.addEventListener("bookmark", (message) => (after = message.lastEventId));
   source.onerror = async () => {
-    if (source.readyState !== EventSource.CLOSED) return; // The browser reconnects by itself.
+    if (source.readyState !== EventSource.CLOSED) return; // The browser reconnects.
     const check = await fetch(url, { method: "HEAD", headers: { "Last-Event-ID": `0${after}` } }).catch(() => null);
     if (check?.status === 410) throw new Error("events were removed: reload the state");
     retry();

@@ -81,7 +81,7 @@ class Output:
         self._context = context
         self._is_async = is_async
         self._buffer = OutputBuffer()
-        self._has_sender = threading.Lock()  # whoever acquires it starts one
+        self._has_sender = threading.Lock()  # the thread that acquires it starts one
         self._stop_sender: Callable[[], object] = lambda: None
         self._sender_task: object = None  # asyncio keeps only a weak reference
         self._is_closed = False
@@ -145,7 +145,7 @@ class Output:
         return _Port(request, _block, time.monotonic)
 
     async def _send_in_background(self, port: _Port) -> None:
-        """Send the first batch at once, and then one in each interval until none is left."""
+        """Send the first batch immediately, and then one in each interval until none is left."""
         try:
             while not self._is_closed:
                 batch = self._buffer.next_batch()

@@ -34,7 +34,7 @@ REVOKED_SHARE: Final = 0.4
 
 @dataclass(slots=True)
 class View:
-    """What one subscription has delivered."""
+    """The events that one subscription has delivered."""
 
     key: str
     after: int

@@ -41,8 +41,8 @@ async def test_a_shared_connection_has_no_rights() -> None:
             await until(
                 lambda: any("ticket_streams_max" in each for each in cluster.servers[0].counts)
             )
-        stranger = replace(options, token=None)
-        async with open_client(cluster.endpoints, options=stranger) as client:
+        anonymous = replace(options, token=None)
+        async with open_client(cluster.endpoints, options=anonymous) as client:
             with pytest.raises(Unauthorized):
                 await client.request("ping")
 

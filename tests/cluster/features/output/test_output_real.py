@@ -191,7 +191,7 @@ async def test_a_pipe_gets_the_committed_text_or_all_updates_as_json(endpoint: s
 
 
 @pytest.mark.slow
-async def test_a_terminal_is_told_of_a_drop_and_gets_no_escape_sequences(endpoint: str) -> None:
+async def test_a_terminal_is_notified_of_a_drop_and_gets_no_escape_sequences(endpoint: str) -> None:
     """The text of a job comes from its users."""
 
     @job("chat", backoff="0s")

@@ -31,7 +31,7 @@ def block(response: HTTPResponse) -> dict[str, str]:
 
 
 def test_the_status_follows_the_confirmation(live: LiveGateway) -> None:
-    """The stream has a position at once, and an event that is published after the status."""
+    """The stream has a position immediately, and an event that is published after the status."""
     assert live.node.server is not None
     for number in range(20):
         with stream(live, f"pattern=first.{number}") as response:

@@ -17,7 +17,7 @@ from tremula.lazy_imports import trio
 
 CREDITS: Final = 64
 CHECK_EVERY_S: Final = 60.0
-"""How long a job may be silent before its existence is checked. A deletion makes no event."""
+"""How long a job may be silent before its existence is checked. A deletion has no event."""
 
 
 async def follow(client: Requesting, queue: str, job_id: int) -> AsyncGenerator[Update, None]:
