@@ -141,7 +141,8 @@ def _row_of(apply: ApplyContext, job_id: int) -> OutputRow:
 
 def _origin_of(apply: ApplyContext, job_id: int) -> OutputOrigin:
     origin = origins.origin_of(apply.connection, job_id)
-    ancestors, parent = [], origin.parent
+    ancestors: list[int] = []
+    parent = origin.parent
     while parent is not None and len(ancestors) < OUTPUT_ANCESTORS_MAX:
         ancestors.append(parent)
         parent = origins.origin_of(apply.connection, parent).parent
@@ -160,10 +161,11 @@ def _event_of(
     content = job_tables.content_of(apply.connection, job_id)
     payload = content.payload
     _, _, causation_id, _, _ = expand_meta(content.meta)
+    revision = causation_id if isinstance(causation_id, int) else None
     envelope = (job_submission.envelope_of(payload) if payload else summary.headers) or {}
     topic, key = envelope.get("topic"), envelope.get("key")
     # Any client can submit a job with this content type.
     is_valid = not validate_topic(topic) and (key is None or is_text(key, KEY_BYTES_MAX))
     if origin.revision is not None or topic == TRIGGERED or not is_valid:
-        return ANY_EVENT, None, origin.revision or causation_id
-    return topic, key, causation_id
+        return ANY_EVENT, None, origin.revision or revision
+    return topic, key, revision
