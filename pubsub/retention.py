@@ -115,7 +115,8 @@ def trim(apply: Apply, batches_max: Any) -> int | Rejection:
                 _report_lost_events(apply, trim_pass, found)
         losses.store()
     store(connection, [rule for rule, row in zip(rules, before, strict=True) if rule.row() != row])
-    output_retention.delete_unused_default(connection)
+    if any(rule.pattern == OUTPUT_TOPIC for rule in ready):
+        output_retention.delete_unused_default(connection)
     return removed
 
 
