@@ -84,7 +84,7 @@ class Claim:
     def _claim_interleaved(self) -> None:
         """Claim a batch in the order in which single claims would return its jobs."""
         if self._apply.version < INTERLEAVED_SINCE:
-            self._released_claim()
+            self._claim_lowest_first()
             return
         highest = next(self._priorities(), None)
         if highest is not None and highest == next(self._priorities(is_reversed=True)):
@@ -250,7 +250,7 @@ class Claim:
         if self._apply.version >= WOKEN_IN_ORDER_SINCE:
             self._is_outdated |= has_woken
 
-    def _released_claim(self) -> None:
+    def _claim_lowest_first(self) -> None:
         """Before entry version 11, a batch started with its share of the lowest priority."""
         total = self._claimed + self._jobs_left
         from_lowest = total // LOWEST_FIRST_EVERY - self._claimed // LOWEST_FIRST_EVERY

@@ -1,6 +1,6 @@
 """The tables of consumer groups, and the statements that several operations share.
 
-Only group operations use this module; other code reads through `groups`.
+Only group operations use this module; other code reads through `group_reads`.
 
 A partition's *floor* is the revision up to which all of its events are completed. *Completions* are
 the events above the floor that have finished out of order. An idle group may *sleep*, and then has

@@ -17,7 +17,8 @@ The calls block, and the worker's task resumes them by these rules, of which the
    and then the attempt ends.
 4. If only waits are left, the pending timers are recorded, and the run is suspended.
 
-Only rule 1 applies while the function has no open call, or waits in `run.restart`.
+Only rule 1 applies while the function has no open call, or waits in `run.restart`. A `gather` whose
+branches have ended raises before any rule applies.
 
 Between two decisions the tasks get a few rounds of the event loop to react. A function without
 tasks of its own needs only the last rule, so its other calls do not block.
@@ -323,7 +324,7 @@ class TaskScheduler(Scheduler):
         """Apply the first rule that fits. One that does not fit returns None."""
         decision = (
             await self._deliver_outcome()  # rule 1
-            or self._allow_restart()
+            or self._allow_restart()  # which excludes the other rules
             or await self._abandon_hook_calls()  # rule 2
         )
         if decision is not None:
@@ -361,7 +362,14 @@ class TaskScheduler(Scheduler):
             return Next.WAIT  # the previous outcome is still on its way
         if self._calls[CallStage.WITHDRAWING] and (self._settle() or await self._withdraw_calls()):
             return Next.DECIDE
-        return self._deliver_timer() or await self._deliver_to_call()
+        if decision := self._deliver_timer():
+            return decision
+        if not self._calls.all and self._restart is None:
+            self._cancel_blocked_function()
+            return Next.WAIT
+        if self._cancellation.is_spreading:
+            self._calls.stop_cancellable_steps()
+        return self._repeat_interruption() or await self._resume_next_call()
 
     async def _withdraw_calls(self) -> bool:
         """Withdraw the cancelled calls to hooks, and resume those that have ended first.
@@ -391,17 +399,12 @@ class TaskScheduler(Scheduler):
             self._note_change(SETTLE_ROUNDS)
         return Next.DECIDE
 
-    async def _deliver_to_call(self) -> Next | None:
-        """Repeat the recorded interruption that is due, or else resume a call with its outcome."""
-        if not self._calls.all and self._restart is None:
-            self._cancel_blocked_function()
-            return Next.WAIT
-        if self._cancellation.is_spreading:
-            self._calls.stop_cancellable_steps()
+    def _repeat_interruption(self) -> Next | None:
+        """Wait for a recorded interruption that is the next outcome."""
         for call in self._calls[CallStage.INTERRUPTED]:
             if self._journal.entries[call.name].position and self._replay.is_next(call.name):
                 return Next.DECIDE if self._settle() else self._await_interruption(call)
-        return await self._resume_next_call()
+        return None
 
     async def _resume_next_call(self) -> Next | None:
         """Results come first, then the function's own cancellations, and last that of the run."""

@@ -132,7 +132,9 @@ async def _show(
     ] = CHILDREN_DEFAULT,
     waterfall: Annotated[
         bool,
-        typer.Option("--waterfall", help="Also give a pipe the waterfall, times, tags and cleanup."),
+        typer.Option(
+            "--waterfall", help="Also give a pipe the waterfall, times, tags and cleanup."
+        ),
     ] = False,
 ) -> None:
     """Show a run's steps, waits and children, and draw them on one time axis."""

@@ -47,6 +47,7 @@ def with_verdict(
     """Pack a request, or its refusal, with the state that the verdict depends on. Hot path.
 
     `version` is that of the rules, and `rounds` counts the earlier evaluations of the request.
+    Refused effects are replaced in `request.args`.
     """
     seen: dict[str, int] = {}
     notes: list[tuple[str, ...]] = []

@@ -11,7 +11,11 @@ Objects = dict[Node, dict[str, Any]]  # the stored object of each record
 
 
 class Pairs:
-    """The records whose JSON objects are known. The others are missing from `objects`."""
+    """The records whose JSON objects are known. The others are missing from `objects`.
+
+    A pair that follows only from a position is not *claimed*, so a record can still be traced to
+    its object.
+    """
 
     def __init__(self) -> None:
         self.objects: Objects = {}
