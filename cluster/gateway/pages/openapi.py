@@ -20,6 +20,7 @@ from cluster.gateway.requests.arguments import EFFECTS, json_fields
 from cluster.gateway.requests.route_call import PREFIX
 from cluster.gateway.routes.streams import NDJSON, SSE
 from cluster.gateway.routes.table import PLACEHOLDER, ROUTES, STREAM, Route
+from cluster.gateway.schemas.parameters import HEADERS
 from tremula.requests import Argument
 from tremula.requests.types.base import TraceId
 from tremula.version import VERSION
@@ -163,8 +164,7 @@ def _operation(route: Route, builder: _Builder) -> dict[str, Any]:
         for each in group
     ]  # fmt: skip
     parameters += [
-        {"name": name, "in": "header", "schema": schemas.HEADERS[name]}
-        for name in route.header_names
+        {"name": name, "in": "header", "schema": HEADERS[name]} for name in route.header_names
     ]
     success = {"description": "Success.", "content": _response(route, builder)}
     errors = {

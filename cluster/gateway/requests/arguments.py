@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, get_args, get_origin
 from cluster.core.api.validation import check_names, without_null
 from cluster.gateway import schemas
 from cluster.gateway.protocol.bodies import bytes_of, dumps_field
+from cluster.gateway.schemas.parameters import LeaseId
 from tremula.client.effects import lease_id
 from tremula.errors import Malformed
 from tremula.events.topics import did_you_mean
@@ -39,7 +40,7 @@ def json_fields(name: str) -> dict[str, Argument]:
         elif each.type is Effects:
             fields[each.name] = each._replace(type=schemas.Effects)
         elif name in ("put", "increment") and each.name == "lease":
-            fields[each.name] = each._replace(type=schemas.LeaseId)
+            fields[each.name] = each._replace(type=LeaseId)
         elif name.startswith("publish") and without_null(each.type) != each.type:  # may be null
             fields[each.name] = each._replace(is_optional=True)
     if row.ends_with_level:

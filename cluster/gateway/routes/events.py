@@ -10,7 +10,7 @@ from starlette.responses import Response
 from cluster.gateway.protocol.problems import problem
 from cluster.gateway.requests.arguments import number
 from cluster.gateway.requests.route_call import RouteCall, json_response
-from cluster.gateway.schemas import SearchFilter
+from cluster.gateway.schemas.parameters import SearchFilter
 from tremula.client.api.results import LogPage, event_from_wire
 from tremula.client.asyncio import AsyncioSubscription
 from tremula.errors import Compacted
