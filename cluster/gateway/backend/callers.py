@@ -67,6 +67,8 @@ REFUSAL_CACHE_S: Final = 1.0
 """How long a refusal is cached, because a page sends many requests at once."""
 KNOWN_TICKETS_MAX: Final = 32_768
 """Tickets of viewers whose hash a gateway remembers after a node has accepted them."""
+KNOWN_TICKET_TIMEOUT_MS: Final = 500
+"""How long such a ticket waits to be checked again. A node also checks it with each stream."""
 _TO_VERIFY: Final = "the gateway's list of tokens to verify"
 _UNKNOWN: Final = "the token is wrong, has expired or was revoked"
 _SHARED: Final = b"shared"  # the key of the shared client
@@ -244,8 +246,10 @@ class Callers:
     async def _check_ticket(self, shared: GatewayCaller, key: bytes, ticket: str) -> bool:
         """Raise Unauthorized for an invalid ticket. Return False if the client is evicted."""
         shared.was_used = True
+        is_known = key in self._known_tickets
+        timeout_ms = KNOWN_TICKET_TIMEOUT_MS if is_known else VERIFY_TIMEOUT_MS
         try:
-            await shared.client.request("ticket.check", [ticket], timeout_ms=VERIFY_TIMEOUT_MS)
+            await shared.client.request("ticket.check", [ticket], timeout_ms=timeout_ms)
         except Unauthorized:
             if not shared.is_evicted:
                 self._known_tickets.pop(key, None)
