@@ -7,10 +7,8 @@ import json
 import os
 import random
 import shutil
-import statistics
 import sys
 import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -19,23 +17,14 @@ import trio
 
 from benchmarks.peers import etcd_messages
 from benchmarks.peers.etcd_cluster import EtcdCluster, find_etcd
-from benchmarks.peers.peer_cluster import HOST, PeerNotInstalled
-from benchmarks.peers.rows import describe_fsync_cost
-from benchmarks.peers.targets import at_least, at_most
-from tests.harness.cleanup import scratch_folder
+from benchmarks.peers.figures import benchmark, record
+from benchmarks.peers.peer_cluster import HOST
+from benchmarks.peers.targets import at_least
 from tests.harness.processes import RealCluster
 from tremula.client import Client
 
 BATCH_KEYS = 100
 WRITERS = 64
-TARGETS = {
-    "backup, s per GB": at_most(2),
-    "restore, s per GB": at_most(2),
-    "puts per second": at_least(0.8),
-}
-SYSTEMS = ("Tremula", "etcd")
-
-Samples = dict[str, list[float]]
 
 
 def batches(options: argparse.Namespace) -> Iterator[list[tuple[str, bytes]]]:
@@ -77,16 +66,15 @@ def ours(*arguments: str | Path) -> Awaitable[tuple[float, bytes]]:
     return timed(sys.executable, "-m", "cluster.cli", "backup", *arguments, "--json")
 
 
-async def time_commands(
-    endpoint: str, etcd: EtcdCluster, etcdctl: str, folder: Path, samples: Samples
-) -> None:
+async def time_commands(endpoint: str, etcd: EtcdCluster, etcdctl: str, folder: Path) -> None:
     """Back up and restore each system once."""
     file, config, restored = folder / "backup", folder / "restored.toml", folder / "restored"
     config.write_text(
         f'[node]\nname = "r"\ndata_dir = "{restored}"\n'
         f'[cluster]\npeers = [{{ name = "r", address = "{HOST}:7471" }}]\n'
     )
-    for system in SYSTEMS:
+    results = []
+    for system in ("Tremula", "etcd"):
         if system == "Tremula":
             backup_s, output = await ours("create", file, "--endpoints", endpoint)
             restore_s, _ = await ours("restore", file, "--config", config)
@@ -96,17 +84,22 @@ async def time_commands(
             backup_s, _ = await timed(etcdctl, at, "snapshot", "save", file)
             restore_s, _ = await timed(etcdctl, "snapshot", "restore", file, "--data-dir", restored)
             size = file.stat().st_size
-        for name, value in {
-            "state, MB": size / 1e6,
-            "file, MB": file.stat().st_size / 1e6,
-            "backup, s": backup_s,
-            "restore, s": restore_s,
-            "backup, s per GB": backup_s / size * 1e9,
-            "restore, s per GB": restore_s / size * 1e9,
-        }.items():
-            samples[f"{name}/{system}"].append(value)
+        results.append(
+            {
+                ("size of the state", "MB"): size / 1e6,
+                ("size of the file", "MB"): file.stat().st_size / 1e6,
+                ("backup", "s"): backup_s,
+                ("restore", "s"): restore_s,
+            }
+        )
         file.unlink()
         shutil.rmtree(restored)
+    mine, theirs = results
+    state = "size of the state", "MB"
+    for (name, unit), value in mine.items():
+        # The target is half of etcd's speed for each byte of the state.
+        target = at_least(round(0.5 * theirs[state] / mine[state], 2)) if unit == "s" else None
+        record(name, unit, value, theirs[name, unit], "etcd", ratio_target=target)
 
 
 async def write_during(
@@ -135,15 +128,13 @@ async def write_during(
     return {
         "puts per second": len(latencies) / seconds,
         "p99, ms": latencies[len(latencies) * 99 // 100] * 1000,
-        "longest, ms": latencies[-1] * 1000,
         "duration, s": seconds,
     }
 
 
-async def measure(options: argparse.Namespace, folder: Path, samples: Samples) -> None:
+async def measure(options: argparse.Namespace, folder: Path) -> None:
     binary = find_etcd(options.binary)
     etcdctl = str(Path(binary).with_name("etcdctl"))
-    print(describe_fsync_cost(folder), file=sys.stderr)
     async with RealCluster(folder / "tremula") as cluster:
         leader = await cluster.leader()
         endpoint = str(cluster.endpoint(leader))
@@ -151,39 +142,29 @@ async def measure(options: argparse.Namespace, folder: Path, samples: Samples) -
             with EtcdCluster(binary, folder) as etcd:
                 print(f"writing {options.keys:,} keys to each system", file=sys.stderr)
                 await fill(client, etcd, options)
-                for number in range(1, options.rounds + 1):
-                    print(f"round {number}: backup and restore", file=sys.stderr)
-                    await time_commands(endpoint, etcd, etcdctl, folder, samples)
+                for _ in range(options.rounds):
+                    await time_commands(endpoint, etcd, etcdctl, folder)
             command = sys.executable, "-m", "cluster.cli", "backup", "create", folder / "backup"
             waits = {
                 "with": partial(trio.run_process, [*command, "-e", endpoint], capture_stdout=True),
                 "without": partial(trio.sleep, options.seconds),
             }
             for number in range(1, options.rounds + 1):
-                print(f"round {number}: writes with and without a backup", file=sys.stderr)
                 # The state grows, so neither side may always be first.
-                for side in sorted(waits, reverse=number % 2 == 1):
-                    for name, value in (await write_during(client, options, waits[side])).items():
-                        samples[f"{name}/{side}"].append(value)
+                sides = sorted(waits, reverse=number % 2 == 1)
+                found = {side: await write_during(client, options, waits[side]) for side in sides}
+                record_writes(found["with"], found["without"])
 
 
-def report(samples: Samples) -> int:
-    """Print the medians. Return 1 if a figure misses its bound."""
-    missed = 0
-    for first, second in (SYSTEMS, ("with", "without")):
-        print(f"\n{'':20} {first:>10} {second:>10} {'ratio':>6}  target")
-        for name in (key.partition("/")[0] for key in samples if key.endswith(f"/{first}")):
-            one, other = (statistics.median(samples[f"{name}/{side}"]) for side in (first, second))
-            ratio = one / other
-            verdict = ""
-            if name in TARGETS:
-                verdict = TARGETS[name].verdict(ratio)
-                missed += TARGETS[name].fails(ratio)
-            print(f"{name:20} {one:10.2f} {other:10.2f} {ratio:6.2f}  {verdict}".rstrip())
-    return 1 if missed else 0
+def record_writes(during: dict[str, float], alone: dict[str, float]) -> None:
+    name, peer = f"puts of {WRITERS} writers during a backup", "without one"
+    rates = during["puts per second"], alone["puts per second"]
+    record(name, "/s", *rates, peer, ratio_target=at_least(0.8))
+    record(f"{name}, p99", "ms", during["p99, ms"], alone["p99, ms"], peer)
+    record("backup beside those writers", "s", during["duration, s"])
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(prog="./dev bench backup", description=__doc__)
     parser.add_argument("--binary", metavar="PATH", help="of etcd, with etcdctl beside it")
     parser.add_argument("--keys", type=int, default=1_000_000)
@@ -191,15 +172,9 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=10.0, help="of writes without a backup")
     options = parser.parse_args()
-    samples: Samples = defaultdict(list)
-    try:
-        with scratch_folder("backup-") as folder:
-            trio.run(measure, options, folder, samples)
-    except PeerNotInstalled as error:
-        print(error, file=sys.stderr)
-        return 2
-    return report(samples)
+    with benchmark("backup") as folder:
+        trio.run(measure, options, folder)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -193,7 +193,7 @@ async def compare(name: str, options: argparse.Namespace, folder: Path) -> None:
     costs = [this / other for (_, this), (_, other) in rounds if this and other]
     this, other = (median(value for value, _ in side) for side in results)
     print(
-        f"{name:34}{this:10.2f}{other:10.2f}{median(ratios):7.2f}"
+        f"{name:56}{this:10.2f}{other:10.2f}{median(ratios):7.2f}"
         f"{min(ratios):6.2f}{max(ratios):6.2f}{f'{median(costs):6.2f}' if costs else ''}",
         flush=True,
     )
@@ -213,7 +213,7 @@ def main() -> None:
         parser.error(f"{options.checkout} is not a checkout of Tremula")
     with scratch_folder("checkout-") as folder:
         print(describe_fsync_cost(folder), file=sys.stderr)
-    print(f"{'workload':34}{'this':>10}{'other':>10}{'ratio':>7}{'min':>6}{'max':>6}{'CPU':>6}")
+    print(f"{'workload':56}{'this':>10}{'other':>10}{'ratio':>7}{'min':>6}{'max':>6}{'CPU':>6}")
     for name in names:
         with scratch_folder("checkout-") as folder:
             trio.run(compare, name, options, folder)

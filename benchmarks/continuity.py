@@ -1,17 +1,19 @@
 """Time the longest wait of a call while nodes and workers are deployed, killed or stopped.
 
-    ./dev bench continuity [--overlap] [--only kill] [--server PATH --python PATH]
+    ./dev bench continuity [--only kill-leader ...] [--server PATH --python PATH]
 
 Three nodes and two workers get 20 calls a second of 100 ms, each for a new key. SIGSTOP stands for
 a machine that is unplugged: its connections stay open and silent. With `--server`, three Restate
 servers and two services behind a TCP proxy get the same calls. See README.md.
 """
 
+import math
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import NamedTuple
 from uuid import uuid4
 
@@ -19,8 +21,9 @@ import httpx
 import trio
 import typer
 
+from benchmarks.peers.figures import benchmark, record
 from benchmarks.peers.restate_cluster import restate_cluster
-from tests.harness.cleanup import scratch_folder
+from benchmarks.peers.targets import at_most
 from tests.harness.processes import NAMES, RealCluster
 from tests.harness.worker_processes import WorkerProcess
 from tremula import TremulaError
@@ -29,7 +32,7 @@ from tremula.runtime.processes.process_tree import send_signal
 HOOK = """
 import time
 from tremula import hook
-@hook("counted", timeout="30s", overlap=OVERLAP)
+@hook("counted", OPTIONS)
 def count(context, seconds: float) -> int:
     total = 1 + (context.store.get(context.key, int) or 0)
     time.sleep(seconds)
@@ -38,12 +41,22 @@ def count(context, seconds: float) -> int:
 """
 CALLS_PER_S = 20
 WORK_S = 0.1
-WATCH_S = 12
-TARGETS_S = {
-    "restart-leader": 1, "deploy": 1, "deploy-beside-slow": 1,
-    "kill-follower": 1.5, "kill-leader": 1.5, "stop-follower": 4, "stop-leader": 4,
-    "kill-worker": 0.75, "stop-worker": 4,
-}  # fmt: skip
+WARM_UP_S, WATCH_S = 2, 6
+CALL_TIMEOUT_S = 90
+BURST = 16  # calls just before a worker is lost, so that it is running some
+SCENARIOS = {  # with their labels, and their targets in seconds
+    "kill-leader": ("the leader is killed", 1.5),
+    "kill-follower": ("a follower is killed", 1.5),
+    "stop-leader": ("the leader is stopped with SIGSTOP", 4),
+    "stop-follower": ("a follower is stopped with SIGSTOP", 4),
+    "restart-leader": ("the leader is restarted", 1),
+    "kill-worker": ("a worker is killed", None),
+    "kill-worker-overlap": ("a worker is killed, with `overlap`", 0.75),
+    "stop-worker-overlap": ("a worker is stopped with SIGSTOP, with `overlap`", 4),
+    "deploy": ("a worker is replaced", 1),
+    "deploy-beside-slow": ("a worker is replaced, while four other keys run for 15 s", 1),
+}
+COMPARED = ("kill-leader", "kill-worker-overlap")  # Restate always repeats a lost call at once
 SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 
 
@@ -53,10 +66,16 @@ class System(NamedTuple):
 
 
 @asynccontextmanager
-async def tremula(scenario: str, overlap: bool, folder: Path) -> AsyncIterator[System]:
+async def tremula(scenario: str, folder: Path) -> AsyncIterator[System]:
     """The caller and one worker use the node that is disturbed."""
-    verb, _, victim = scenario.partition("-")
-    await trio.Path(folder / "counting.py").write_text(HOOK.replace("OVERLAP", str(overlap)))
+    verb, _, victim = scenario.removesuffix("-overlap").partition("-")
+    options = f"overlap={scenario.endswith('overlap')}"
+    if victim == "beside-slow":
+        options += ', timeout="30s"'
+    await trio.Path(folder / "counting.py").write_text(HOOK.replace("OPTIONS", options))
+
+    async def call(key: str) -> None:
+        await client.call("count", WORK_S, key=key, timeout_ms=1000 * CALL_TIMEOUT_S)
 
     async def start_worker(nodes: list[str]) -> WorkerProcess:
         endpoints = ",".join(str(cluster.endpoint(name)) for name in nodes)
@@ -90,13 +109,13 @@ async def tremula(scenario: str, overlap: bool, folder: Path) -> AsyncIterator[S
             first = await start_worker(nodes)
             await start_worker(nodes[::-1])
             async with cluster.client(*nodes, timeout_ms=10_000) as client:
-                yield System(lambda key: client.call("count", WORK_S, key=key), disturb)
+                yield System(call, disturb)
 
 
 @asynccontextmanager
-async def restate(scenario: str, server: str, python: str, folder: Path) -> AsyncIterator[System]:
+async def restate(server: str, python: str, scenario: str, folder: Path) -> AsyncIterator[System]:
     """The caller uses a server that stays up. Each server leads some partitions."""
-    verb, _, victim = scenario.partition("-")
+    verb, _, victim = scenario.removesuffix("-overlap").partition("-")
 
     async def call(key: str) -> None:
         (await http.post(f"/totals/{key}/count", json=WORK_S)).raise_for_status()
@@ -107,45 +126,57 @@ async def restate(scenario: str, server: str, python: str, folder: Path) -> Asyn
 
     async with restate_cluster(server, python, folder) as cluster:
         limits = httpx.Limits(max_connections=None)
-        async with httpx.AsyncClient(base_url=cluster.ingress, timeout=10, limits=limits) as http:
+        async with httpx.AsyncClient(
+            base_url=cluster.ingress, timeout=CALL_TIMEOUT_S, limits=limits
+        ) as http:
             yield System(call, disturb)
 
 
-async def measure(
-    start: Callable[[Path], AbstractAsyncContextManager[System]], target_s: float
-) -> str:
+async def longest_wait_s(
+    start: Callable[[str, Path], AbstractAsyncContextManager[System]], scenario: str, root: Path
+) -> float:
+    """Return the longest wait of a call. One that fails counts as infinitely slow."""
     waits_s: list[float] = []
-    errors: list[Exception] = []
 
     async def call() -> None:
         began = trio.current_time()
         try:
             await system.call(uuid4().hex)
+            waits_s.append(trio.current_time() - began)
         except (TremulaError, httpx.HTTPError) as error:
-            errors.append(error)
-        waits_s.append(trio.current_time() - began)
+            print(f"a call has failed: {error!r}")
+            waits_s.append(math.inf)
 
-    with scratch_folder("continuity-") as folder:
-        async with start(folder) as system, trio.open_nursery() as nursery:
-            for number in range((3 + WATCH_S) * CALLS_PER_S):
-                if number == 3 * CALLS_PER_S:
-                    waits_s.clear()
-                    nursery.start_soon(system.disturb)
+    async def send_calls(seconds: int) -> None:
+        for _ in range(seconds * CALLS_PER_S):
+            nursery.start_soon(call)
+            await trio.sleep(1 / CALLS_PER_S)
+
+    async with start(scenario, Path(mkdtemp(dir=root))) as system:
+        async with trio.open_nursery() as nursery:
+            await send_calls(WARM_UP_S)
+        waits_s.clear()
+        async with trio.open_nursery() as nursery:
+            for _ in range(BURST if "worker" in scenario else 2):
                 nursery.start_soon(call)
-                await trio.sleep(1 / CALLS_PER_S)
-    late = sum(wait_s > target_s for wait_s in waits_s)
-    return f"{max(waits_s):5.2f} s, {late:3} late, {len(errors):3} failed"
+            await trio.sleep(WORK_S / 2)
+            nursery.start_soon(system.disturb)
+            await send_calls(WATCH_S)
+    return max(waits_s)
 
 
-def main(overlap: bool = False, only: str = "", server: str = "", python: str = "python") -> None:
-    for scenario, target_s in TARGETS_S.items():
-        if only not in scenario:
-            continue
-        row = trio.run(measure, partial(tremula, scenario, overlap), target_s)
-        if server and scenario.startswith(tuple(SIGNALS)):
-            theirs = trio.run(measure, partial(restate, scenario, server, python), target_s)
-            row += f"; Restate {theirs}"
-        print(f"{scenario:18} (target {target_s:4} s) {row}", flush=True)
+def main(only: list[str] | None = None, server: str = "", python: str = "python") -> None:
+    if unknown := set(only or ()) - SCENARIOS.keys():
+        raise typer.BadParameter(f"expected one of {', '.join(SCENARIOS)}, got {unknown.pop()}")
+    with benchmark("continuity") as folder:
+        for scenario in only or SCENARIOS:
+            label, target_s = SCENARIOS[scenario]
+            ours, theirs = trio.run(longest_wait_s, tremula, scenario, folder), None
+            if server and scenario in COMPARED:
+                start = partial(restate, server, python)
+                theirs = trio.run(longest_wait_s, start, scenario, folder)
+            target = at_most(target_s) if target_s else None
+            record(f"a call: {label}", "s", ours, theirs, "Restate", target=target)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,7 @@
-"""Time the first pass of a hook on keys at two sizes.
+"""Time the first pass of a hook on keys.
 
 Three nodes run an empty function. Meanwhile a client writes to another prefix with 64 requests in
 flight, and its rate is compared with that before the pass. Memory is the largest node's.
-
-It first compares these writes on two clusters, with that hook and with one on an unused topic.
 """
 
 import time
@@ -15,9 +13,9 @@ from pathlib import Path
 import trio
 import typer
 
+from benchmarks.peers.figures import benchmark, record
 from benchmarks.peers.peer_cluster import resident_mib
-from benchmarks.workers import ON_NODES, compare, open_cluster
-from tests.harness.cleanup import scratch_folder
+from benchmarks.workers import ON_NODES
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula import TrioClient, put
@@ -27,14 +25,9 @@ from tremula import hook
 @hook(keys="rows/")
 def mirror(context, change): pass
 """
-ON_TOPIC = """
-from tremula import hook
-@hook("unused")
-def idle(context): pass
-"""
 BATCH = 500
 IN_FLIGHT = 64
-IDLE_S = 5.0
+IDLE_S = 2.0
 
 
 async def fill(client: TrioClient, keys: int) -> None:
@@ -67,7 +60,7 @@ async def write_rate(client: TrioClient, meanwhile: Callable[[], Awaitable[None]
     return next(numbers) / (time.monotonic() - began)
 
 
-async def measure(folder: Path, keys: int, writes: bool) -> None:
+async def measure(folder: Path, keys: int) -> None:
     code = trio.Path(folder / "bench_code.py")
     await code.write_text("")
     async with RealCluster(folder, settings=ON_NODES) as cluster, cluster.client() as client:
@@ -89,30 +82,15 @@ async def measure(folder: Path, keys: int, writes: bool) -> None:
         await code.write_text(HOOK)
         await until(client.hooks.list)
         began = time.monotonic()
-        during = await (write_rate(client, run_pass) if writes else run_pass())
-        share = f", writes keep {during / before:.2f} of {before:,.0f}/s" if during else ""
-        print(f"{keys:,} keys: {time.monotonic() - began:.1f} s, {peak_mib:.0f} MiB{share}")
+        during = await write_rate(client, run_pass)
+        record(f"a new hook's first pass over {keys:,} keys", "s", time.monotonic() - began)
+        record("puts meanwhile", "/s", during, before, "before")
+        record("the largest node's memory meanwhile", "MiB", peak_mib)
 
 
-async def measure_other_prefix(folder: Path) -> None:
-    async with (
-        open_cluster(folder, HOOK, settings=ON_NODES) as with_hook,
-        open_cluster(folder, ON_TOPIC, settings=ON_NODES) as without,
-    ):
-        rates = [
-            partial(write_rate, client, partial(trio.sleep, 1)) for client in (with_hook, without)
-        ]
-        for client in (with_hook, without):
-            await until(client.hooks.list)
-        await compare("writes beside a hook on keys, and on a topic", rates[0], rates[1], 15)
-
-
-def main(keys: int = 100_000, writes: bool = True) -> None:
-    with scratch_folder("first-pass-") as folder:
-        trio.run(measure_other_prefix, folder)
-    for size in (keys, 10 * keys):
-        with scratch_folder("first-pass-") as folder:
-            trio.run(measure, folder, size, writes)
+def main(keys: int = 100_000) -> None:
+    with benchmark("first-pass") as folder:
+        trio.run(measure, folder, keys)
 
 
 if __name__ == "__main__":

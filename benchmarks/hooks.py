@@ -1,15 +1,16 @@
-"""Compare the rates of Python hooks with 0.6 to 0.8, and those of a worker with the nodes'.
+"""Measure the rates of Python hooks, on the nodes and in a worker.
 
     ./dev bench hooks
 
-Each rate is timed from the first publish until the cluster has recorded all completions. The five
-clusters take turns, and those that are not measured are idle. Further scenarios measure what is
+Each rate is timed from the first publish until the cluster has recorded all completions. The two
+clusters take turns, and the one that is not measured is idle. Further scenarios measure what is
 served beside failing keys or an import, and under overload. See README.md.
 """
 
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -18,9 +19,9 @@ from typing import NamedTuple
 import trio
 import typer
 
-from benchmarks.workers import ON_NODES, compare, open_cluster, report, take_turns
-from tests.harness.cleanup import scratch_folder
-from tests.harness.previous_release import previous_release
+from benchmarks.peers.figures import benchmark, record
+from benchmarks.peers.targets import at_least, at_most
+from benchmarks.workers import ON_NODES, open_cluster, record_rates, take_turns
 from tests.harness.waiting import until
 from tests.harness.worker_processes import SUPERVISED
 from tremula import CallExpired, Rejected, TrioClient, publish
@@ -58,28 +59,24 @@ class Workload(NamedTuple):
 
     topic: str
     events: int
-    target: float = 1.0  # the least ratio to each release
     keys: int = 1_000
     is_batched: bool = True
     prefix: str = "k"  # of the keys
 
 
 WORKLOADS = {
-    "empty": Workload("empty", 40_000),
-    "empty, async": Workload("awaited", 40_000),
-    "returned put": Workload("write", 16_000),
-    "ten handlers": Workload("ten", 5_000),
-    "one key": Workload("empty", 5_000, keys=1),
-    "exact total": Workload("total", 16_000),
-    "exact total, one key": Workload("total", 5_000, keys=1),
-    "contended totals": Workload("shared", 1_000),
+    "an empty function": Workload("empty", 20_000),
+    "an empty async function": Workload("awaited", 20_000),
+    "a function that returns a `put`": Workload("write", 8_000),
+    "the same under asyncio": Workload("asyncio", 8_000),
+    "ten hooks on each event": Workload("ten", 2_500),
+    "an empty function, with all events on one key": Workload("empty", 5_000, keys=1),
+    "ten totals that all keys share": Workload("shared", 1_000),
 }
-SINGLES = Workload("asyncio", 8_000, target=1.3, is_batched=False)  # compared with 0.5
-TRACED = Workload("total", 5_000, target=0.8, keys=1, is_batched=False)  # and with itself
+TRACED = Workload("total", 5_000, keys=1, is_batched=False)
 UNSAMPLED = f"00-{'1' * 32}-{'2' * 16}-00"
-WORKER_TARGET = 0.7
+WORKER_TARGET = at_least(0.7)
 BACKLOG = Workload("batch", 20_000)
-RELEASES = {"0.6": 13, "0.7": 14, "0.8": 15}  # with their entry versions
 
 TROUBLED_HOOKS = """
 import time
@@ -97,7 +94,7 @@ def busy_handler(context): time.sleep(0.1)
 def imported(context): time.sleep(0.01 if context.key.startswith("import") else 0)
 """
 TROUBLED_NAMES = ("mixed", "busy_key", "busy_handler", "imported")
-HEALTHY = Workload("mixed", 10_000, target=0.8)
+HEALTHY = Workload("mixed", 10_000)
 FAILING = Workload("mixed", 5_000, keys=5_000, prefix="failing")
 HEALTHY_S_MAX = 30  # a round ends then, even if the handler has stalled
 ARRIVALS_PER_S = (15, 100)
@@ -192,27 +189,16 @@ async def warm_up(client: TrioClient, workloads: Iterable[Workload]) -> None:
         await handling_rate(client, workload._replace(events=10 * BATCH))
 
 
-async def compare_singles(folder: Path, new: TrioClient, rounds: int) -> None:
-    release = previous_release(folder / "older", 12)
-    async with open_cluster(folder, HOOKS, settings=ON_NODES, release=release) as old:
-        for client in (new, old):
-            await warm_up(client, [SINGLES])
-        await compare(
-            f"asyncio, single publishes: nodes, 0.5 (target {SINGLES.target})",
-            partial(handling_rate, new, SINGLES),
-            partial(handling_rate, old, SINGLES),
-            rounds,
-        )
-
-
-async def compare_traced(label: str, client: TrioClient, rounds: int) -> None:
+async def compare_traced(client: TrioClient, rounds: int) -> None:
     await warm_up(client, [TRACED])
-    await compare(
-        f"one key, {label}: with an unsampled traceparent, without (target {TRACED.target})",
-        partial(handling_rate, client.with_meta(traceparent=UNSAMPLED), TRACED),
-        partial(handling_rate, client, TRACED),
-        rounds,
-    )
+    sides = {
+        "with": partial(handling_rate, client.with_meta(traceparent=UNSAMPLED), TRACED),
+        "without": partial(handling_rate, client, TRACED),
+    }
+    rates = await take_turns(sides, rounds)
+    name = "a total of one key, with an unsampled `traceparent`"
+    record_rates(name, rates["with"], rates["without"], "without it", at_least(0.8))
+    await check_totals(client)
 
 
 async def healthy_rate(client: TrioClient) -> float:
@@ -242,8 +228,8 @@ async def compare_failing(rounds: int, client: TrioClient) -> None:
     alone = [await healthy_rate(client) for _ in range(1 + rounds)]
     await publish_events(client, FAILING)
     beside = [await healthy_rate(client) for _ in range(1 + rounds)]
-    title = f"healthy keys: beside {FAILING.keys:,} failing keys, alone (target {HEALTHY.target})"
-    report(title, beside[1:], alone[1:])
+    name = f"healthy keys beside {FAILING.keys:,} failing keys"
+    record_rates(name, beside[1:], alone[1:], "alone", at_least(0.8))
 
 
 async def served_rate(client: TrioClient, handler: str, keys: int, arrivals_per_s: int) -> float:
@@ -266,8 +252,8 @@ async def served_rate(client: TrioClient, handler: str, keys: int, arrivals_per_
 async def overload(handler: str, keys: int, client: TrioClient) -> None:
     for arrivals_per_s in ARRIVALS_PER_S:
         served = await served_rate(client, handler, keys, arrivals_per_s)
-        title = f"{handler} can serve 10/s, and {arrivals_per_s}/s arrive (target {SERVED_TARGET})"
-        print(f"{title}: {served:.1f}/s", flush=True)
+        name = f"{handler} can serve 10/s, and {arrivals_per_s}/s arrive"
+        record(name, "/s", served, target=at_least(SERVED_TARGET))
 
 
 async def call_beside_import(workload: Workload, pause_s: int, client: TrioClient) -> None:
@@ -285,12 +271,8 @@ async def call_beside_import(workload: Workload, pause_s: int, client: TrioClien
         for number in range(CALLS_BESIDE_IMPORT):
             nursery.start_soon(call, f"idle{number}")
             await trio.sleep(0.05)
-    print(
-        f"calls beside {workload.events:,} events (target 1 s): {len(took_s)} of"
-        f" {CALLS_BESIDE_IMPORT} served, median {median(took_s or [0]):.3f} s,"
-        f" longest {max(took_s, default=0):.3f} s",
-        flush=True,
-    )
+    longest_s = max(took_s) if len(took_s) == CALLS_BESIDE_IMPORT else math.inf
+    record(f"the longest call beside {workload.events:,} events", "s", longest_s, target=at_most(1))
 
 
 async def run_troubled(folder: Path, scenario: Callable[[TrioClient], Awaitable[None]]) -> None:
@@ -305,46 +287,32 @@ async def run_troubled(folder: Path, scenario: Callable[[TrioClient], Awaitable[
         await scenario(client)
 
 
-async def compare_rates(folder: Path, rounds: int, only: str) -> None:
-    workloads = {name: each for name, each in WORKLOADS.items() if only in name}
-    async with AsyncExitStack() as stack:
-        enter = stack.enter_async_context
-        new = await enter(open_cluster(folder, HOOKS, settings=ON_NODES))
-        if only in "single publishes":
-            await compare_singles(folder, new, rounds)
-        sides = {"nodes": new}
-        for label, version in RELEASES.items():
-            release = previous_release(folder / label, version)
-            sides[label] = await enter(
-                open_cluster(folder, HOOKS, settings=ON_NODES, release=release)
-            )
-        worker = await enter(open_cluster(folder, HOOKS, [*SUPERVISED, "bench_code"]))
-        sides["worker"] = worker
-        for client in sides.values():
-            await warm_up(client, workloads.values())
-        for name, workload in workloads.items():
-            rates = {label: partial(handling_rate, each, workload) for label, each in sides.items()}
-            found = await take_turns(rates, rounds)
-            for label in RELEASES:
-                title = f"{name}: nodes, {label} (target {workload.target})"
-                report(title, found["nodes"], found[label])
-            title = f"{name}: worker, nodes (target {WORKER_TARGET})"
-            report(title, found["worker"], found["nodes"])
-        if only in "traceparent":
-            await compare_traced("nodes", new, rounds)
-            await compare_traced("worker", worker, rounds)
-        for client in (new, worker):
-            await check_totals(client)
-        if only in "median batch":
-            for label, client in sides.items():
-                print(f"median batch of 128: {label} {await median_batch(client):.0f}", flush=True)
-
-
-async def measure(folder: Path, rounds: int, only: str) -> None:
-    if any(
-        only in name for name in (*WORKLOADS, "single publishes", "traceparent", "median batch")
+async def compare_rates(folder: Path, rounds: int, events_percent: int) -> None:
+    async with (
+        open_cluster(folder, HOOKS, settings=ON_NODES) as nodes,
+        open_cluster(folder, HOOKS, [*SUPERVISED, "bench_code"]) as worker,
     ):
-        await compare_rates(folder, rounds, only)
+        for client in (nodes, worker):
+            await warm_up(client, WORKLOADS.values())
+        for name, full in WORKLOADS.items():
+            workload = full._replace(
+                events=max(full.events * events_percent // 100 // BATCH, 1) * BATCH
+            )
+            sides = {
+                "nodes": partial(handling_rate, nodes, workload),
+                "worker": partial(handling_rate, worker, workload),
+            }
+            rates = await take_turns(sides, rounds)
+            record_rates(name, rates["worker"], rates["nodes"], "on the nodes", WORKER_TARGET)
+
+
+async def measure(folder: Path, rounds: int, only: str, events_percent: int) -> None:
+    if only in "rates":
+        await compare_rates(folder, rounds, events_percent)
+    if only in "traceparent and batches":
+        async with open_cluster(folder, HOOKS, settings=ON_NODES) as client:
+            await compare_traced(client, rounds)
+            record("the median batch with `batch_max=128`", "events", await median_batch(client))
     scenarios = {
         "failing keys": partial(compare_failing, rounds),
         "busy_key": partial(overload, "busy_key", 1),
@@ -356,9 +324,9 @@ async def measure(folder: Path, rounds: int, only: str) -> None:
             await run_troubled(folder, scenario)
 
 
-def main(rounds: int = 4, only: str = "") -> None:
-    with scratch_folder("hooks-") as folder:
-        trio.run(measure, folder, rounds, only)
+def main(rounds: int = 4, only: str = "", events_percent: int = 100) -> None:
+    with benchmark("hooks") as folder:
+        trio.run(measure, folder, rounds, only, events_percent)
 
 
 if __name__ == "__main__":

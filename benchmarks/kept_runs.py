@@ -5,7 +5,6 @@
 See README.md.
 """
 
-from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
@@ -16,9 +15,9 @@ from uuid import uuid4
 import trio
 import typer
 
+from benchmarks.peers.figures import benchmark, record
 from cluster.core.machine.state import connected, open_state
 from pubsub.group_state import job_retention
-from tests.harness.cleanup import scratch_folder
 from tests.harness.processes import RealCluster
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tremula import Client
@@ -37,7 +36,7 @@ async def answer(order):
     return {"order": order, "ok": True}
 """
 CALLERS = 64
-JOBS, RUNS = 8_000, 1_500  # in one round
+JOBS, RUNS = 4_000, 640  # in one round, if the node has more finished runs than that
 SEARCHES = 200
 LARGE_BUDGET = 2**40
 # Copies have negative ids, so that they are the oldest, and keys in no order, like those of orders.
@@ -79,7 +78,7 @@ def copy_run(path: Path, run_id: int, copies: int) -> None:
         )
 
 
-def print_sizes(label: str, path: Path) -> None:
+def record_sizes(label: str, path: Path) -> None:
     """Compare the pages of the tables of jobs and runs with what the budget has counted."""
     with closing(open_state(path)) as state:
         stored = state.execute(
@@ -89,7 +88,7 @@ def print_sizes(label: str, path: Path) -> None:
         budget = job_retention.load_budget(state)
         count = state.execute("SELECT count(*) FROM jobs").get
     counted = budget.id_bytes + budget.details_bytes
-    print(f"{label}: {stored / count:.0f} bytes, of which the budget counts {counted / count:.0f}")
+    record(f"the size of {label}", "bytes", stored / count, counted / count, "the budget's count")
 
 
 @asynccontextmanager
@@ -106,13 +105,13 @@ async def serve(folder: Path, runs: int) -> AsyncIterator[Client]:
             if runs:
                 await cluster.stop("a")
                 copy_run(cluster.nodes["a"].data_dir / "state.db", run_id, runs - 1)
-                print_sizes("a run", cluster.nodes["a"].data_dir / "state.db")
+                record_sizes("a run", cluster.nodes["a"].data_dir / "state.db")
                 await cluster.start("a")
                 await cluster.leader()
             yield client
         if runs:
             await cluster.stop("a")
-            print_sizes("a trimmed run", cluster.nodes["a"].data_dir / "state.db")
+            record_sizes("a trimmed run", cluster.nodes["a"].data_dir / "state.db")
 
 
 async def fulfil(client: Client) -> int:
@@ -138,14 +137,11 @@ async def rate_of(work: Callable[[Client], Awaitable[object]], client: Client, c
     return count // CALLERS * CALLERS / (perf_counter() - began)
 
 
-async def compare_rates(label: str, empty: Client, full: Client, rounds: int) -> None:
-    for name, work, count in (("jobs", notify, JOBS), ("runs", fulfil, RUNS)):
-        rates = defaultdict(list)
+async def compare_rates(label: str, empty: Client, full: Client, runs: int, rounds: int) -> None:
+    for name, work, count in (("jobs", notify, min(JOBS, runs)), ("runs", fulfil, min(RUNS, runs))):
         for _ in range(rounds):
-            for client in (empty, full):
-                rates[client].append(await rate_of(work, client, count))
-        alone, beside = median(rates[empty]), median(rates[full])
-        print(f"{name} {label}: {beside:,.0f}/s, {beside / alone:.2f} of an empty node's")
+            alone, beside = await rate_of(work, empty, count), await rate_of(work, full, count)
+            record(f"{name} {label}", "/s", beside, alone, "an empty node")
 
 
 async def time_searches(client: Client, runs: int) -> None:
@@ -157,7 +153,7 @@ async def time_searches(client: Client, runs: int) -> None:
             times_ms.append((perf_counter() - began) * 1000)
             assert -copy in [job["id"] for job in story["jobs"]]
         kind = "tag" if prefix else "id"
-        print(f"a search by {kind}: {median(times_ms):.1f} ms, at most {max(times_ms):.1f} ms")
+        record(f"a search by {kind}", "ms", median(times_ms))
 
 
 async def time_trimming(client: Client, runs: int, path: Path) -> None:
@@ -173,10 +169,8 @@ async def time_trimming(client: Client, runs: int, path: Path) -> None:
             await client.put("probe", b"x")
             times_ms.append((perf_counter() - sent) * 1000)
             await trio.sleep(0.005)
-    print(
-        f"trimming: {perf_counter() - began:.0f} s; a write takes {median(times_ms):.1f} ms,"
-        f" at most {max(times_ms):.0f} ms"
-    )
+    record("trimming them all", "s", perf_counter() - began)
+    record("the longest write meanwhile", "ms", max(times_ms))
 
 
 async def run(root: Path, runs: int, rounds: int) -> None:
@@ -184,15 +178,15 @@ async def run(root: Path, runs: int, rounds: int) -> None:
         full = await stack.enter_async_context(serve(root / "full", runs))
         empty = await stack.enter_async_context(serve(root / "empty", 0))
         await time_searches(full, runs)
-        await compare_rates("beside them", empty, full, rounds)
+        await compare_rates("beside them", empty, full, runs, rounds)
         used = await full.request("job.budget")
         await full.request("job.set_budget", [used["id_bytes"] + used["details_bytes"]])
-        await compare_rates("at the budget", empty, full, rounds)
+        await compare_rates("with a full budget", empty, full, runs, rounds)
         await time_trimming(full, runs, root / "full" / "data-a" / "state.db")
 
 
 def main(runs: int = 1_000_000, rounds: int = 5) -> None:
-    with scratch_folder("kept-runs-") as folder:
+    with benchmark("kept-runs") as folder:
         trio.run(run, folder, runs, rounds)
 
 

@@ -7,20 +7,19 @@ the one before it, so each path is timed both back to back and after a pause.
 """
 
 import random
-import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from math import inf
 from pathlib import Path
 from secrets import token_hex
-from statistics import median
 from typing import Any, NamedTuple
 
 import trio
 import typer
 
+from benchmarks.peers.figures import benchmark, record
+from benchmarks.peers.targets import at_least
 from benchmarks.workers import ON_NODES, open_cluster
 from tests.harness.worker_processes import SUPERVISED
 from tremula import TrioClient, put, submit
@@ -211,18 +210,19 @@ async def delayed_job(trial: Trial) -> None:
 class Row(NamedTuple):
     name: str
     path: Callable[[Trial], Awaitable[object]]
-    target_puts: float = inf
+    target_puts: float | None = None
+    is_main: bool = False  # `--main-paths` selects it
 
 
 ROWS = [
-    Row("hook: write", partial(hook_write, "write"), 3.5),
-    Row("hook: reply", reply, 3.5),
+    Row("hook: write", partial(hook_write, "write"), 3.5, is_main=True),
+    Row("hook: reply", reply, 3.5, is_main=True),
     Row("hook on keys: write", partial(watched_put, "source/"), 3.5),
-    Row("hook: chain of five", partial(hook_write, "chain"), 10),
+    Row("hook: chain of five", partial(hook_write, "chain"), 10, is_main=True),
     Row("hook: wait_handled", partial(handled, "write")),
     Row("hook: wait_handled, no effects", partial(handled, "quiet")),
     Row("hook: after, no effects", partial(hook_write, "pair")),
-    Row("job: result", job_result),
+    Row("job: result", job_result, is_main=True),
     Row("job: write", job_write),
     Row("job: result beside a long job", job_beside_another),
     Row("job: five of one key", keyed_jobs),
@@ -253,48 +253,45 @@ async def time_ms(path: Callable[[Trial], Awaitable[object]], trial: Trial) -> f
     return 1000 * ((trial.ended or time.perf_counter()) - trial.began)
 
 
-async def measure_row(row: Row, new_trial: Callable[[float], Trial], rounds: int) -> str:
+async def measure_row(
+    place: str, row: Row, new_trial: Callable[[float], Trial], rounds: int
+) -> None:
     await time_ms(row.path, new_trial(0))  # loads the code
-    line = f"{row.name:36}"
-    ratios = []
-    for mean_pause_s in (0, PAUSE_S):
-        puts_ms = []
-        times_ms = []
+    target = at_least(1 / row.target_puts) if row.target_puts else None
+    for mean_pause_s, suffix in ((0, ""), (PAUSE_S, ", after a pause")):
         for _ in range(rounds):
             pause_s = mean_pause_s * random.uniform(0.5, 1.5)
-            puts_ms.append(await time_ms(plain_put, new_trial(pause_s)))
-            times_ms.append(await time_ms(row.path, new_trial(pause_s)))
-        ratios.append(median(times_ms) / median(puts_ms))
-        line += f"{median(times_ms):8.1f} ms{ratios[-1]:6.1f} puts"
-    return f"{line}  MISSED {row.target_puts}" if max(ratios) > row.target_puts else line
+            put_ms = await time_ms(plain_put, new_trial(pause_s))
+            path_ms = await time_ms(row.path, new_trial(pause_s))
+            name = f"{row.name}, {place}{suffix}"
+            record(name, "ms", path_ms, put_ms, "a put", ratio_target=target)
 
 
-async def measure_rows(client: TrioClient, rows: list[Row], rounds: int) -> None:
+async def measure_rows(client: TrioClient, place: str, rows: list[Row], rounds: int) -> None:
     async with client.watch("seen/") as changes, trio.open_nursery() as nursery:
         for mode in ("partitioned", "competing"):
             nursery.start_soon(consume, client, mode)
         for row in rows:
-            print(await measure_row(row, partial(Trial, client, changes), rounds), flush=True)
+            await measure_row(place, row, partial(Trial, client, changes), rounds)
         nursery.cancel_scope.cancel()
 
 
-async def measure(folder: Path, rounds: int, only: str) -> None:
+async def measure(folder: Path, rounds: int, only: str, main_paths: bool) -> None:
     on_nodes = partial(open_cluster, folder, CODE + NODE_CODE, settings=ON_NODES)
     in_worker = partial(open_cluster, folder, CODE, [*SUPERVISED, "bench_code", "--concurrency=2"])
     for place, open_place, rows in (
-        ("nodes", on_nodes, ROWS + NODE_ROWS),
-        ("worker", in_worker, ROWS),
+        ("on the nodes", on_nodes, ROWS + NODE_ROWS),
+        ("in a worker", in_worker, ROWS),
     ):
-        selected = [row for row in rows if only in f"{place} {row.name}"]
+        selected = [row for row in rows if only in row.name and (row.is_main or not main_paths)]
         if selected:
-            print(f"{place:36}{'back to back':>22}{'after a pause':>22}")
             async with open_place() as client:
-                await measure_rows(client, selected, rounds)
+                await measure_rows(client, place, selected, rounds)
 
 
-def main(rounds: int = 9, only: str = "") -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        trio.run(measure, Path(folder), rounds, only)
+def main(rounds: int = 9, only: str = "", main_paths: bool = False) -> None:
+    with benchmark("latency") as folder:
+        trio.run(measure, folder, rounds, only, main_paths)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ which the runs and readers start, do not count.
 """
 
 import json
-import tempfile
 import time
 from collections.abc import Callable
 from functools import partial
@@ -19,6 +18,8 @@ from typing import Any
 import trio
 import typer
 
+from benchmarks.peers.figures import benchmark, record
+from benchmarks.peers.targets import at_most
 from tests.harness.gateways import running_gateway
 from tests.harness.processes import RealCluster
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
@@ -71,8 +72,10 @@ async def read_like_a_page(port: int, handle: TrioJobHandle[Any], on_text: OnTex
     raise RuntimeError(f"the stream of run {handle.id} has ended early: {rest!r}")
 
 
-async def measure(cluster: RealCluster, read: Any, agents: int, rate: int, seconds: float) -> str:
-    """Run the agents once, and describe the delays of their tokens."""
+async def measure(
+    cluster: RealCluster, reader: str, read: Any, agents: int, rate: int, seconds: float
+) -> None:
+    """Run the agents once, and record the delays of their tokens."""
     begins = time.monotonic() + WARM_UP_S
     delays_ms: list[float] = []
     received = 0
@@ -92,11 +95,8 @@ async def measure(cluster: RealCluster, read: Any, agents: int, rate: int, secon
         assert received == sum([await handle.wait() for handle in handles]), "tokens are missing"
     delays_ms.sort()
     p50, p99 = (delays_ms[int(len(delays_ms) * share)] for share in (0.5, 0.99))
-    verdict = "" if p99 <= TARGET_MS else f"  MISSED: {TARGET_MS} ms"
-    return (
-        f"{len(delays_ms) / seconds:,.0f} tokens/s, p50 {p50:.0f} ms, p99 {p99:.0f} ms,"
-        f" max {delays_ms[-1]:.0f} ms{verdict}"
-    )
+    record(f"from `write` to {reader}, median", "ms", p50)
+    record(f"from `write` to {reader}, p99", "ms", p99, target=at_most(TARGET_MS))
 
 
 async def run(folder: Path, agents: int, rate: int, seconds: float, rounds: int) -> None:
@@ -109,16 +109,18 @@ async def run(folder: Path, agents: int, rate: int, seconds: float, rounds: int)
             WorkerProcess(endpoints, folder, *command, TREMULA_ASYNC_CONCURRENCY=str(agents)),
             running_gateway(endpoints) as port,
         ):
-            readers = {"client": read_with_client, "page": partial(read_like_a_page, port)}
+            readers = {
+                "a Python client": read_with_client,
+                "a page": partial(read_like_a_page, port),
+            }
             for _ in range(rounds):
                 for name, read in readers.items():
-                    result = await measure(cluster, read, agents, rate, seconds)
-                    print(f"{agents} agents, token to {name}: {result}", flush=True)
+                    await measure(cluster, name, read, agents, rate, seconds)
 
 
 def main(agents: int = 200, rate: int = 50, seconds: float = 10, rounds: int = 3) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        trio.run(run, Path(folder), agents, rate, seconds, rounds)
+    with benchmark("live-output") as folder:
+        trio.run(run, folder, agents, rate, seconds, rounds)
 
 
 if __name__ == "__main__":

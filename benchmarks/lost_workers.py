@@ -14,7 +14,8 @@ from pathlib import Path
 import trio
 import typer
 
-from tests.harness.cleanup import scratch_folder
+from benchmarks.peers.figures import benchmark, record
+from benchmarks.peers.targets import at_most
 from tests.harness.growing_files import complete_lines
 from tests.harness.processes import NAMES, RealCluster
 from tests.harness.waiting import until_sync
@@ -37,7 +38,12 @@ def flow(run):
     run.step("work", work)
 """
 FUNCTIONS = ("task", "flow")
-TARGETS_S = {"restart": 1, "kill-overlap": 2, "stop-overlap": 5, "frozen": 1}
+SCENARIOS = {  # with their labels, and their targets in seconds
+    "restart": ("a worker is killed and restarted, from its start-up", 1),
+    "kill-overlap": ("a worker is killed, with `overlap`", 2),
+    "stop-overlap": ("a worker is stopped with SIGSTOP, with `overlap`", 5),
+    "frozen": ("it is submitted 5 s after a worker was stopped", 1),
+}
 FROZEN_S = 5
 
 
@@ -92,18 +98,18 @@ async def run(rounds: int, only: str, root: Path) -> None:
 
         def measure_all() -> None:
             with open_client(endpoints) as client:
-                for scenario in (each for each in TARGETS_S if only in each):
-                    waits_s = []
+                for scenario in (each for each in SCENARIOS if only in each):
+                    label, target_s = SCENARIOS[scenario]
                     for number in range(rounds):
                         (folder := root / f"{scenario}{number}").mkdir()
-                        waits_s.append(measure(scenario, endpoints, client, folder))
-                    print(f"{scenario:13} (target {TARGETS_S[scenario]} s) {max(waits_s):5.2f} s")
+                        wait_s = measure(scenario, endpoints, client, folder)
+                        record(f"a job or a step: {label}", "s", wait_s, target=at_most(target_s))
 
         await trio.to_thread.run_sync(measure_all)
 
 
 def main(rounds: int = 3, only: str = "") -> None:
-    with scratch_folder("lost-workers-") as folder:
+    with benchmark("lost-workers") as folder:
         trio.run(run, rounds, only, folder)
 
 

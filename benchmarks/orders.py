@@ -1,4 +1,4 @@
-"""Compare an ordinary transaction with the last release and with PostgreSQL.
+"""Compare an ordinary transaction with PostgreSQL.
 
     ./dev bench orders [--only nodes] [--rounds 7]
 
@@ -23,9 +23,8 @@ import typer
 
 from benchmarks.conditions import network, systems
 from benchmarks.hooks import wait_handled
-from benchmarks.workers import Rate, open_cluster, report, take_turns
-from tests.harness.cleanup import scratch_folder
-from tests.harness.previous_release import previous_release
+from benchmarks.peers.figures import benchmark, record
+from benchmarks.workers import Rate, open_cluster, record_rates, take_turns
 from tests.harness.servers.databases import Postgres
 from tests.harness.waiting import until
 from tests.harness.worker_processes import SUPERVISED
@@ -60,10 +59,11 @@ INSERT INTO prices SELECT generate_series(0, {products}), 100;
 CUSTOMERS, PRODUCTS, PRICE = 20_000, 1_000, 100
 BACKLOG, BATCH = 3_000, 100
 PROCESSES = 4  # of psycopg
-LONE_REQUESTS = 100
+LONE_REQUESTS = 30
 QUORUM = {"TREMULA_RUNTIME": "declared"}
 LOCAL = {"TREMULA_DEFAULTS": "0.9"}
 ON_NODES = '[hooks]\nmodules = ["bench_code"]\n'
+PLACES = {"nodes": "on three nodes", "worker": "in one worker"}
 Order = tuple[int, list[int], str]  # its id, its products and its customer
 
 _ids, _random = count(), Random(1)
@@ -149,20 +149,18 @@ async def open_postgres() -> AsyncIterator[Rate]:
 async def compare_rates(folder: Path, place: str, rounds: int) -> None:
     workers = [[*SUPERVISED, "bench_code"]] if place == "worker" else []
     settings = "" if workers else ON_NODES
-    release = previous_release(folder / f"release-{place}")
-    variants = {"local": (LOCAL, None), "quorum": (QUORUM, None), "release": (QUORUM, release)}
+    variants = {"local reads": LOCAL, "reads confirmed by a quorum": QUORUM}
     async with AsyncExitStack() as stack:
         sides: dict[str, Rate] = {"PostgreSQL": await stack.enter_async_context(open_postgres())}
-        for name, (variables, packages) in variants.items():
+        for name, variables in variants.items():
             code = code_with(variables)
-            cluster = open_cluster(folder, code, *workers, settings=settings, release=packages)
+            cluster = open_cluster(folder, code, *workers, settings=settings)
             client = await stack.enter_async_context(cluster)
             await prepare(client)
             sides[name] = partial(tremula_rate, client)
         rates = await take_turns(sides, rounds)
-    for name in ("local", "quorum"):
-        for baseline in ("release", "PostgreSQL"):
-            report(f"{place}, {name} reads, {baseline}", rates[name], rates[baseline])
+    for name in variants:
+        record_rates(f"{PLACES[place]}, {name}", rates[name], rates["PostgreSQL"], "PostgreSQL")
 
 
 async def latency_s(request: Callable[[], Awaitable[object]]) -> float:
@@ -174,7 +172,9 @@ async def latency_s(request: Callable[[], Awaitable[object]]) -> float:
     return median(times_s)
 
 
-async def time_across_zones(folder: Path, name: str, variables: dict[str, str]) -> None:
+async def time_across_zones(
+    folder: Path, name: str, variables: dict[str, str], rounds: int
+) -> None:
     await trio.Path(folder).mkdir()
     await trio.Path(folder, "bench_code.py").write_text(code_with(variables))
     zones = systems.Conditions(fsync_ms=2, round_trip_ms=2, settings=ON_NODES)
@@ -189,25 +189,25 @@ async def time_across_zones(folder: Path, name: str, variables: dict[str, str]) 
             assert await client.call("checkout", order, key=customer) == 2 * PRICE
 
         await prepare(client)
-        call_s, put_s = await latency_s(check_out), await latency_s(partial(client.put, "k", "v"))
-    print(
-        f"zones, {name} reads: a lone call takes {call_s * 1000:.1f} ms, {call_s / put_s:.1f} puts"
-    )
+        for _ in range(rounds):
+            call_s = await latency_s(check_out)
+            put_s = await latency_s(partial(client.put, "k", "v"))
+            record(f"a lone call across zones, {name}", "ms", 1000 * call_s, 1000 * put_s, "a put")
 
 
 async def measure(folder: Path, only: str, rounds: int) -> None:
-    for place in ("nodes", "worker"):
+    for place in PLACES:
         if only in place:
             await compare_rates(folder, place, rounds)
     if only == "zones":
-        await time_across_zones(folder / "local", "local", LOCAL)
-        await time_across_zones(folder / "quorum", "quorum", QUORUM)
+        await time_across_zones(folder / "local", "local reads", LOCAL, rounds)
+        await time_across_zones(folder / "quorum", "reads confirmed by a quorum", QUORUM, rounds)
 
 
 def main(only: str = "", rounds: int = 7) -> None:
     if only == "zones":
         network.isolate()
-    with scratch_folder("orders-") as folder:
+    with benchmark("orders") as folder:
         trio.run(measure, folder, only, rounds)
 
 

@@ -1,7 +1,6 @@
 """Compare the relay with direct publishing, on Postgres and three nodes.
 
-throughput: a backlog against `publish_batch` with the same events, in batches of the relay's size
-and of the size that the comparison with NATS uses.
+throughput: a backlog against `publish_batch` with the same events, in batches of the relay's size.
 latency: from the start of COMMIT, or of `publish`, until a subscriber has the event.
 memory: the relay's peak memory after a backlog of a tenth of the rows, and after all of them.
 """
@@ -19,7 +18,9 @@ from statistics import median
 
 import psycopg
 
-from tests.harness.cleanup import kill_at_exit, scratch_folder
+from benchmarks.peers.figures import benchmark, record
+from benchmarks.peers.targets import at_least
+from tests.harness.cleanup import kill_at_exit
 from tests.harness.outbox import running_cluster
 from tests.harness.processes import NAMES
 from tests.harness.servers.databases import Postgres
@@ -33,9 +34,8 @@ EVENTS = {
     "JSON": publish("bench.events", PAYLOAD, key="customer-17"),
     "bytes": publish("bench.events", b"x" * 100, key="customer-17"),
 }
-BATCHING = ((100, 16), (OUTBOX_BATCH_ROWS_MAX, 1), (OUTBOX_BATCH_ROWS_MAX, 4))  # size, in flight
-ROUNDS = 5
-SAMPLES = 300
+IN_FLIGHT = 4  # batches that are published directly
+SAMPLES = 100
 
 
 @contextmanager
@@ -66,70 +66,57 @@ def relay_rate(
     return rows / (time.perf_counter() - started)
 
 
-def direct_rate(client: Client, rows: int, size: int, in_flight: int, kind: str) -> float:
+def direct_rate(client: Client, rows: int, kind: str) -> float:
     """The events are encoded beforehand, which favors direct publishing."""
-    batches = [[EVENTS[kind]] * size] * (rows // size)
+    batches = [[EVENTS[kind]] * OUTBOX_BATCH_ROWS_MAX] * (rows // OUTBOX_BATCH_ROWS_MAX)
     started = time.perf_counter()
-    with ThreadPoolExecutor(in_flight) as threads:
+    with ThreadPoolExecutor(IN_FLIGHT) as threads:
         count = sum(written.number for written in threads.map(client.publish_batch, batches))
     return count / (time.perf_counter() - started)
 
 
 def throughput(client: Client, database: psycopg.Connection, rows: int, kind: str) -> None:
-    rates: dict[tuple[int, int], list[tuple[float, float]]] = {each: [] for each in BATCHING}
-    for _ in range(ROUNDS):
-        relayed = relay_rate(client, database, rows, kind)
-        time.sleep(rows / 50_000)  # direct publishing must not pay for indexing the relay's events
-        for (size, in_flight), found in rates.items():
-            direct = direct_rate(client, rows, size, in_flight, kind)
-            found.append((relayed, direct))
-            print(f"relay {relayed:,.0f}/s, publish_batch ({in_flight} x {size}) {direct:,.0f}/s")
-    for (size, in_flight), found in rates.items():
-        ratio = median(relayed / direct for relayed, direct in found)
-        medians = " and ".join(f"{median(side):,.0f}/s" for side in zip(*found, strict=True))
-        print(f"{kind}, {in_flight} x {size}: {medians}, ratio {ratio:.2f} (target: 0.5 or more)")
+    relayed = relay_rate(client, database, rows, kind)
+    time.sleep(rows / 50_000)  # direct publishing must not pay for indexing the relay's events
+    direct = direct_rate(client, rows, kind)
+    record(f"a backlog of {kind}", "/s", relayed, direct, "direct", ratio_target=at_least(0.5))
 
 
 def latency(client: Client, database: psycopg.Connection) -> None:
-    relayed, after_commit, direct = [], [], []
+    relayed, direct = [], []
     with client.subscribe("bench.latency") as events:
         for _ in range(SAMPLES):
             outbox.publish(database, "bench.latency", PAYLOAD)
             time.sleep(0.01)  # each sample starts on an idle system
             started = time.perf_counter()
             database.commit()
-            committed = time.perf_counter()
             next(events)
             relayed.append(time.perf_counter() - started)
-            after_commit.append(time.perf_counter() - committed)
             time.sleep(0.01)
             started = time.perf_counter()
             client.publish("bench.latency", PAYLOAD)
             next(events)
             direct.append(time.perf_counter() - started)
-    print(f"median of a direct publish: {median(direct) * 1000:.2f} ms")
-    for name, times in ("start", relayed), ("end", after_commit):
-        ratio = median(times) / median(direct)
-        print(
-            f"from the {name} of COMMIT: {median(times) * 1000:.2f} ms,"
-            f" ratio {ratio:.2f} (target: 3 or less)"
-        )
+    relayed_ms, direct_ms = 1000 * median(relayed), 1000 * median(direct)
+    name = "`COMMIT` to a subscriber, one at a time"
+    record(name, "ms", relayed_ms, direct_ms, "direct", ratio_target=at_least(0.33))
 
 
 def memory(client: Client, database: psycopg.Connection, rows: int, pid: int) -> None:
     for backlog in (rows // 10, rows):
-        rate = relay_rate(client, database, backlog)
+        relay_rate(client, database, backlog)
         peak_kib = int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0])
-        print(f"backlog {backlog:,}: {rate:,.0f}/s, peak memory {peak_kib / 1024:.1f} MiB")
+        record(f"the relay's peak memory after {backlog:,} rows", "MiB", peak_kib / 1024)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, default=50_000, help="for throughput; 0 skips it")
     parser.add_argument("--backlog", type=int, default=1_000_000, help="for memory; 0 skips it")
+    parser.add_argument("--rounds", type=int, default=5)
     arguments = parser.parse_args()
     with (
-        scratch_folder("tremula-outbox-") as folder,
+        benchmark("outbox") as folder,
         Postgres(is_durable=True) as server,
         running_cluster(folder, NAMES) as cluster,
     ):
@@ -141,9 +128,10 @@ def main() -> None:
             relay_process(url, environment) as pid,
         ):
             relay_rate(client, database, 1_000)  # waits for the election
-            latency(client, database)
-            for kind in EVENTS if arguments.rows else ():
-                throughput(client, database, arguments.rows, kind)
+            for _ in range(arguments.rounds):
+                latency(client, database)
+                for kind in EVENTS if arguments.rows else ():
+                    throughput(client, database, arguments.rows, kind)
             if arguments.backlog:
                 memory(client, database, arguments.backlog, pid)
 

@@ -20,10 +20,11 @@ import aiohttp
 import trio
 import typer
 
+from benchmarks.peers.figures import benchmark
 from benchmarks.peers.peer_cluster import free_ports
 from benchmarks.peers.restate_cluster import deploy, start_server, start_service
-from benchmarks.workers import ON_NODES, compare
-from tests.harness.cleanup import scratch_folder
+from benchmarks.peers.targets import at_least
+from benchmarks.workers import ON_NODES, Rate, record_rates, take_turns
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula import TrioClient, open_asyncio_client
@@ -84,11 +85,11 @@ async def restate_rate(ingress: str, count: int, events: int) -> float:
         # A call waits for the earlier ones of its key, and counts as an event.
         totals = await asyncio.gather(*(call(f"{key}/add", 0) for key in keys[:count]))
         assert sum(totals) == events
-        return (events + count) / (time.monotonic() - began)
+        return (events + len(totals)) / (time.monotonic() - began)
 
 
-async def call_rate(call: Callable[[str], Awaitable[int]], callers: int) -> float:
-    keys = new_keys(CALLED_KEYS, 300 if callers == 1 else 2 * CALLED_KEYS)
+async def call_rate(call: Callable[[str], Awaitable[int]], callers: int, calls: int) -> float:
+    keys = new_keys(CALLED_KEYS, calls)
     unsent = iter(keys)
     totals: set[tuple[str, int]] = set()
 
@@ -103,19 +104,19 @@ async def call_rate(call: Callable[[str], Awaitable[int]], callers: int) -> floa
     return len(keys) / (time.monotonic() - began)
 
 
-async def tremula_call_rate(endpoints: str, callers: int) -> float:
+async def tremula_call_rate(endpoints: str, callers: int, calls: int) -> float:
     async with open_asyncio_client(endpoints) as client:
-        return await call_rate(lambda key: client.call("add", 1, key=key), callers)
+        return await call_rate(lambda key: client.call("add", 1, key=key), callers, calls)
 
 
-async def restate_call_rate(ingress: str, callers: int) -> float:
+async def restate_call_rate(ingress: str, callers: int, calls: int) -> float:
     async with aiohttp.ClientSession(ingress, raise_for_status=True) as http:
 
         async def call(key: str) -> int:
             async with http.post(f"/totals/{key}/add", json=1) as response:
                 return await response.json()
 
-        return await call_rate(call, callers)
+        return await call_rate(call, callers, calls)
 
 
 async def on_asyncio(rate: Callable[..., Coroutine[Any, Any, float]], *arguments: object) -> float:
@@ -132,37 +133,51 @@ def running_restate(server: str, python: str, folder: Path) -> Iterator[str]:
         yield deploy(ports, service_port)
 
 
-async def compare_calls(endpoints: str, ingress: str, rounds: int) -> None:
+async def compare(name: str, ours: Rate, theirs: Rate, rounds: int, target: float) -> None:
+    rates = await take_turns({"Tremula": ours, "Restate": theirs}, rounds)
+    record_rates(name, rates["Tremula"], rates["Restate"], "Restate", at_least(target))
+
+
+async def compare_calls(endpoints: str, ingress: str, rounds: int, events: int) -> None:
     for callers, target in CALL_TARGETS.items():
-        ours = partial(on_asyncio, tremula_call_rate, endpoints, callers)
-        theirs = partial(on_asyncio, restate_call_rate, ingress, callers)
-        await compare(f"{callers} callers: nodes, Restate (target {target})", ours, theirs, rounds)
+        calls = events // (25 if callers == 1 else 2)
+        ours = partial(on_asyncio, tremula_call_rate, endpoints, callers, calls)
+        theirs = partial(on_asyncio, restate_call_rate, ingress, callers, calls)
+        name = f"calls that wait for the total, {callers} at a time"
+        await compare(name, ours, theirs, rounds, target)
 
 
-async def compare_totals(client: TrioClient, ingress: str, rounds: int) -> None:
+async def compare_totals(client: TrioClient, ingress: str, rounds: int, events: int) -> None:
     for count, target in TARGETS.items():
-        events = 4_000 if count > 1 else 1_000
-        ours = partial(tremula_rate, client, count, events)
-        theirs = partial(on_asyncio, restate_rate, ingress, count, events)
-        await compare(f"{count} keys: nodes, Restate (target {target})", ours, theirs, rounds)
+        sent = events if count > 1 else events // 4
+        ours = partial(tremula_rate, client, count, sent)
+        theirs = partial(on_asyncio, restate_rate, ingress, count, sent)
+        name = f"exact totals of {count:,} keys" if count > 1 else "an exact total of one key"
+        await compare(name, ours, theirs, rounds, target)
 
 
-async def measure(folder: Path, ingress: str, rounds: int, only: str) -> None:
+async def measure(folder: Path, ingress: str, rounds: int, only: str, events: int) -> None:
     await trio.Path(folder / "bench_code.py").write_text(HOOK)
     async with RealCluster(folder, settings=ON_NODES) as cluster, cluster.client() as client:
         await until(client.hooks.list)
-        await tremula_rate(client, 10, 1_000)
+        await tremula_rate(client, 10, events // 4)
         if only in "calls":
-            await compare_calls(str(cluster.endpoint(await cluster.leader())), ingress, rounds)
+            await compare_calls(
+                str(cluster.endpoint(await cluster.leader())), ingress, rounds, events
+            )
         if only in "totals":
-            await compare_totals(client, ingress, rounds)
+            await compare_totals(client, ingress, rounds, events)
 
 
 def main(
-    server: str = "restate-server", python: str = "python", rounds: int = 3, only: str = ""
+    server: str = "restate-server",
+    python: str = "python",
+    rounds: int = 3,
+    only: str = "",
+    events: int = 4_000,
 ) -> None:
-    with scratch_folder("totals-") as folder, running_restate(server, python, folder) as ingress:
-        trio.run(measure, folder, ingress, rounds, only)
+    with benchmark("totals") as folder, running_restate(server, python, folder) as ingress:
+        trio.run(measure, folder, ingress, rounds, only, events)
 
 
 if __name__ == "__main__":

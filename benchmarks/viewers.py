@@ -23,14 +23,15 @@ from typing import NamedTuple
 
 import trio
 
+from benchmarks.peers.figures import benchmark, record
 from benchmarks.peers.http_wire import HOST
 from benchmarks.peers.peer_cluster import free_ports
 from benchmarks.peers.queues.servers import tree_cpu_seconds
-from benchmarks.peers.targets import Target, at_most
+from benchmarks.peers.targets import at_most
 from cluster.core.net.descriptors import raise_limit
 from cluster.gateway.requests.route_call import STREAM_PATH
 from cluster.gateway.routes.streams import HEARTBEAT_S
-from tests.harness.cleanup import kill_at_exit, scratch_folder
+from tests.harness.cleanup import kill_at_exit
 from tests.harness.gateways import TIMEOUT_S, gateway_process
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
@@ -45,12 +46,12 @@ SINGLE_EVENTS = 2_000
 SETTLE_S = 3.0  # for the node to index what was written
 IDLE_VIEWERS = 2_000  # for which the target of idle CPU is stated
 
-MEMORY = "memory for each viewer (KiB)"
-IDLE = "CPU while idle (% of a core)"
-BASELINE = "the same with one viewer"
-OWN_KEY = "delivery, a key each (us)"
-ONE_KEY = "delivery, one key for all (us)"
-SINGLE = "delivery, published alone (us)"
+MEMORY = "memory for each viewer"
+IDLE = "CPU while idle"
+BASELINE = "CPU while idle, with one viewer"
+OWN_KEY = "CPU time per delivery, with a key for each viewer and 100 events in a publish"
+ONE_KEY = "CPU time per delivery, if all follow one key"
+SINGLE = "CPU time per delivery of a single event, without its publish"
 
 
 class System(NamedTuple):
@@ -199,9 +200,7 @@ def starlette() -> Iterator[System]:
             process.kill()
 
 
-async def compare(count: int, deliveries: int, folder: Path) -> bool:
-    """Print the table, and return whether all targets are met."""
-
+async def compare(count: int, deliveries: int, folder: Path) -> None:
     def run_ours() -> dict[str, float]:
         with tremula(str(cluster.endpoint("a")), cluster.nodes["a"].pid) as system:
             return measure(system, count, deliveries)
@@ -210,30 +209,26 @@ async def compare(count: int, deliveries: int, folder: Path) -> bool:
         ours = await trio.to_thread.run_sync(run_ours)
     with starlette() as system:
         theirs = await trio.to_thread.run_sync(measure, system, count, deliveries)
-    targets: dict[str, Target | None] = {
-        MEMORY: at_most(64),
-        OWN_KEY: at_most(100),
-        ONE_KEY: at_most(50),
-        SINGLE: None,
-        IDLE: at_most(3) if count <= IDLE_VIEWERS else None,
-        BASELINE: None,
-    }
-    print(f"{f'{count} viewers':32} {'Tremula':>9} {'Starlette':>9}  target")
-    for name, target in targets.items():
-        verdict = target.verdict(ours[name]) if target else ""
-        print(f"{name:32} {ours[name]:9.1f} {theirs[name]:9.1f}  {verdict}")
-    return not any(target and target.fails(ours[name]) for name, target in targets.items())
+    for name, unit, target in (
+        (MEMORY, "KiB", at_most(64)),
+        (OWN_KEY, "µs", at_most(100)),
+        (ONE_KEY, "µs", at_most(50)),
+        (SINGLE, "µs", None),
+        (IDLE, "% of a core", at_most(3) if count <= IDLE_VIEWERS else None),
+        (BASELINE, "% of a core", None),
+    ):
+        record(name, unit, ours[name], theirs[name], "Starlette", target=target)
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(prog="./dev bench viewers", description=__doc__)
     parser.add_argument("--viewers", type=int, default=2_000)
     parser.add_argument("--deliveries", type=int, default=60_000, help="for each workload")
     options = parser.parse_args()
     raise_limit()
-    with scratch_folder("viewers-") as folder:
-        return 0 if trio.run(compare, options.viewers, options.deliveries, folder) else 1
+    with benchmark("viewers") as folder:
+        trio.run(compare, options.viewers, options.deliveries, folder)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -1,18 +1,16 @@
-"""Compare the workers with Celery's prefork pool and with release 0.6.
+"""Compare jobs in two worker processes with Celery, RQ and procrastinate.
 
-    ./dev bench workers --celery /tmp/queues/bin/python
+    ./dev bench workers --python /tmp/peers/bin/python
 
-Each rate is the drain of a backlog, until the server has recorded all completions. Each comparison
-starts only the processes that it needs, since idle nodes and workers use CPU time too. Its two
-sides take turns. queues/README.md says how to install Celery and Redis. `--only release` needs
-neither.
+Each rate is the drain of a backlog, until the server has recorded all completions. The sides take
+turns. See peers/queues/README.md.
 """
 
+import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -20,36 +18,28 @@ from statistics import median
 import trio
 import typer
 
+from benchmarks.peers.figures import benchmark, record
 from benchmarks.peers.queues.processes import Programs
-from benchmarks.peers.queues.servers import RedisServer
-from benchmarks.peers.queues.systems import SYSTEMS
-from tests.harness.previous_release import previous_release
+from benchmarks.peers.queues.systems import SYSTEMS, System
+from benchmarks.peers.targets import Target, at_least
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
-from tremula import TrioClient, start_workflow, submit
+from tremula import TrioClient, submit
 from tremula.effects import Effect
 
 JOBS = """
-import sys, time
-from tremula import job, open_client, workflow
-@job("node", concurrency=16)
+import time
+from tremula import job
+@job("node")
 def empty(job): pass
 @job("node")
-def busy(job):
-    end = time.process_time() + 0.2
-    while time.process_time() < end: pass
-@job("node")
-def spin(job): sum(range(10**15))
-@workflow("node", concurrency=16)
-def steps(run):
-    for _ in range(3): run.step("empty", lambda: None)
-if __name__ == "__main__":
-    with open_client() as client:
-        client.work("threads", {"empty": empty, "steps": steps}, concurrency=4)
+def clock(job): return time.monotonic()
 """
 ON_NODES = '[hooks]\nmodules = ["bench_code"]\n'
+OURS = "Tremula"
 PAYLOAD = "x" * 100
+SINGLES, SINGLES_PAUSE_S = 40, 0.02
 Rate = Callable[[], Awaitable[float]]
 
 
@@ -71,19 +61,27 @@ async def drain_rate(client: TrioClient, name: str, job: Effect, count: int) -> 
     return count / (time.monotonic() - began)
 
 
-def celery_rate(programs: Programs, count: int) -> float:
+def peer_rate(programs: Programs, count: int) -> float:
     with programs.paused_workers():
         programs.submit(count)
     began = time.monotonic()
     return count / (programs.finish() - began)
 
 
-async def slot_delay_s(client: TrioClient) -> float:
-    """Return how long after the time limit and the grace period the next job has completed."""
-    began = time.monotonic()
-    await client.submit("one", "spin", timeout="500ms", max_attempts=1)
-    await (await client.submit("one", "empty")).wait()
-    return time.monotonic() - began - 1.0
+async def start_delay_ms(client: TrioClient, queue: str) -> float:
+    """Return the median time from the submission of a single job to its start."""
+    delays_s = []
+    for _ in range(SINGLES):
+        await trio.sleep(SINGLES_PAUSE_S)
+        began = time.monotonic()
+        delays_s.append(await (await client.submit(queue, "clock")).wait() - began)
+    return 1000 * median(delays_s)
+
+
+def peer_start_delay_ms(programs: Programs) -> float:
+    delays_s = programs.single_job_latencies(SINGLES)
+    programs.finish()
+    return 1000 * median(delays_s)
 
 
 @asynccontextmanager
@@ -92,14 +90,14 @@ async def open_cluster(
     code: str,
     *workers: list[str],
     settings: str = "",
-    release: dict[str, str] | None = None,
+    environment: dict[str, str] | None = None,
     names: tuple[str, ...] = ("a", "b", "c"),
 ) -> AsyncIterator[TrioClient]:
-    """Run the nodes and the workers, from this checkout unless `release` is given."""
+    """Run the nodes and the workers. `environment` is for the nodes."""
     folder = Path(tempfile.mkdtemp(dir=folder))
     await trio.Path(folder / "bench_code.py").write_text(code)
     async with (
-        RealCluster(folder, names=names, settings=settings, environment=release) as cluster,
+        RealCluster(folder, names=names, settings=settings, environment=environment) as cluster,
         cluster.client() as client,
     ):
         # The leader comes first, so that an election does not decide which side has the extra hop.
@@ -107,13 +105,8 @@ async def open_cluster(
         endpoints = cluster.cli_environment(labels)["TREMULA_ENDPOINTS"]
         with ExitStack() as stack:
             for arguments in workers:
-                stack.enter_context(WorkerProcess(endpoints, folder, *arguments, **release or {}))
+                stack.enter_context(WorkerProcess(endpoints, folder, *arguments))
             yield client
-
-
-def supervised(queue: str, processes: int) -> list[str]:
-    flags = f"--queue={queue}", f"--concurrency={processes}", "--grace=500ms"
-    return [*SUPERVISED, "bench_code", *flags]
 
 
 async def take_turns(sides: Mapping[str, Rate], rounds: int) -> dict[str, list[float]]:
@@ -125,76 +118,51 @@ async def take_turns(sides: Mapping[str, Rate], rounds: int) -> dict[str, list[f
     return rates
 
 
-def report(title: str, measured: list[float], baseline: list[float]) -> None:
-    """Print the median rates, and the median and range of the rounds' ratios."""
-    ratios = [ours / theirs for ours, theirs in zip(measured, baseline, strict=True)]
-    print(
-        f"{title}: {median(measured):,.1f}/s and {median(baseline):,.1f}/s,"
-        f" ratio {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
-        flush=True,
-    )
+def record_rates(
+    name: str, rates: list[float], peer_rates: list[float], peer: str, target: Target | None = None
+) -> None:
+    for rate, peer_rate in zip(rates, peer_rates, strict=True):
+        record(name, "/s", rate, peer_rate, peer, ratio_target=target)
 
 
-async def compare(title: str, measured: Rate, baseline: Rate, rounds: int) -> None:
-    report(title, **await take_turns({"measured": measured, "baseline": baseline}, rounds))
+def start_peer(stack: ExitStack, system: System, python: str, folder: Path) -> Programs:
+    folder.mkdir()
+    server = stack.enter_context(system.server(folder))
+    programs = stack.enter_context(Programs(system, server, python, folder / "programs.log"))
+    programs.start_submitters(1)
+    programs.submit(100)
+    programs.start_workers(system.workers)
+    programs.finish()
+    return programs
 
 
-async def compare_with_celery(folder: Path, celery: str, rounds: int) -> None:
-    # Celery may prefetch the whole backlog, so that its limit does not slow it down.
-    options = "--pool=prefork", "--concurrency=2", "--prefetch-multiplier=5000"
-    prefork = replace(SYSTEMS["celery"], worker_options=options)
-    async with open_cluster(folder, JOBS, supervised("two", 2)) as client:
-        with (
-            RedisServer(folder) as redis,
-            Programs(prefork, redis, celery, folder / "celery.log") as programs,
-        ):
-            programs.start_submitters(1)
-            programs.submit(100)
-            programs.start_workers(1)
-            programs.finish()
-            ours = partial(drain_rate, client, "two", submit("two", "empty", PAYLOAD), 10_000)
-            theirs = partial(trio.to_thread.run_sync, celery_rate, programs, 1_500)
-            await compare("supervised, Celery", ours, theirs, rounds)
-
-
-async def compare_with_release(folder: Path, rounds: int) -> None:
-    release = previous_release(folder / "release", 13)
-    places = {
-        "threads": partial(open_cluster, folder, JOBS, ["bench_code.py"]),
-        "node": partial(open_cluster, folder, JOBS, settings=ON_NODES),
-        "supervised": partial(open_cluster, folder, JOBS, supervised("supervised", 2)),
-    }
-    for queue, open_place in places.items():
-        async with open_place() as new, open_place(release=release) as old:
-            for kind, effect, count in (
-                ("jobs", submit(queue, "empty", PAYLOAD), 4_000),
-                ("workflows", start_workflow(f"{queue}/steps"), 150),
+async def measure(folder: Path, python: str, rounds: int, jobs: int) -> None:
+    worker = [*SUPERVISED, "bench_code", "--queue=two", "--concurrency=2"]
+    async with open_cluster(folder, JOBS, worker) as client:
+        with ExitStack() as stack:
+            rates = {
+                OURS: partial(drain_rate, client, "two", submit("two", "empty", PAYLOAD), jobs)
+            }
+            delays = {OURS: partial(start_delay_ms, client, "two")}
+            for system in SYSTEMS.values():
+                programs = start_peer(stack, system, python, folder / system.name)
+                in_thread = trio.to_thread.run_sync
+                rates[system.title] = partial(in_thread, peer_rate, programs, jobs // 10)
+                delays[system.title] = partial(in_thread, peer_start_delay_ms, programs)
+            for name, unit, sides, target in (
+                ("empty jobs in two worker processes", "/s", rates, at_least(5)),
+                ("submission to start, one at a time", "ms", delays, None),
             ):
-                sides = [partial(drain_rate, client, queue, effect, count) for client in (new, old)]
-                await compare(f"{kind}, {queue}, 0.6", *sides, rounds)
+                found = await take_turns(sides, rounds)
+                for peer in (system.title for system in SYSTEMS.values()):
+                    for ours, theirs in zip(found[OURS], found[peer], strict=True):
+                        record(name, unit, ours, theirs, peer, ratio_target=target)
 
 
-async def compare_processes(folder: Path, rounds: int) -> None:
-    async with open_cluster(folder, JOBS, supervised("one", 1), supervised("two", 2)) as client:
-        two = partial(drain_rate, client, "two", submit("two", "busy"), 30)
-        one = partial(drain_rate, client, "one", submit("one", "busy"), 15)
-        await compare("two processes, one", two, one, rounds)
-        print(f"a slot is free after {await slot_delay_s(client):.2f} s")
-
-
-async def measure(folder: Path, celery: str, rounds: int, only: str) -> None:
-    if only in "celery":
-        await compare_with_celery(folder, celery, rounds)
-    if only in "release":
-        # Single rounds vary by a third, and this comparison must show a difference of a tenth.
-        await compare_with_release(folder, 3 * rounds)
-    if only in "processes":
-        await compare_processes(folder, rounds)
-
-
-def main(celery: str = "/tmp/queues/bin/python", rounds: int = 5, only: str = "") -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        trio.run(measure, Path(folder), celery, rounds, only)
+def main(python: str = sys.executable, rounds: int = 5, jobs: int = 10_000) -> None:
+    """The other queues get a tenth of the jobs. `python` has their packages."""
+    with benchmark("workers") as folder:
+        trio.run(measure, folder, python, rounds, jobs)
 
 
 if __name__ == "__main__":

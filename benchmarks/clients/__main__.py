@@ -1,37 +1,33 @@
-"""Compare the Python clients with the last release's, or with those of other systems."""
+"""Compare the Python clients with each other, or with those of other systems."""
 
 from __future__ import annotations
 
 import argparse
-import os
 import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
-from statistics import median
 from typing import NamedTuple
 
 import trio
 
 from benchmarks.peers.etcd_cluster import EtcdCluster, find_etcd
+from benchmarks.peers.figures import benchmark, record
 from benchmarks.peers.nats_cluster import NatsCluster, find_nats
 from benchmarks.peers.peer_cluster import HOST
 from benchmarks.peers.queues.servers import RedisServer
-from benchmarks.peers.rows import describe_fsync_cost
-from tests.harness.cleanup import kill_at_exit, scratch_folder
-from tests.harness.previous_release import previous_release
+from tests.harness.cleanup import kill_at_exit
 from tests.harness.processes import RealCluster
 
 # A workload is "CLIENT OPERATION CALLERS".
 SEQUENTIAL = [f"{kind} {name} 1" for name in ("put", "get") for kind in ("blocking", "asyncio")]
-CONCURRENT = ["blocking put 8", "blocking get 8", "asyncio put 64", "asyncio get 64"]
 WORKLOADS = {
     "trio": SEQUENTIAL,
-    "release": [*SEQUENTIAL, *CONCURRENT, "trio put 1", "trio get 1", "django enqueue 1"],
     "etcd": ["blocking put 1", "blocking get 1", "blocking put 8"],
     "nats": ["asyncio publish 1", "asyncio publish 64"],
     "celery": ["blocking submit 1", "blocking submit 8", "django enqueue 1"],
 }
+PEERS = {"trio": "trio", "etcd": "etcd-sdk-python", "nats": "nats-py", "celery": "Celery"}
 
 
 class Figure(NamedTuple):
@@ -67,11 +63,10 @@ def start_servers(peer: str, folder: Path, stack: ExitStack) -> str:
 
 
 def compare(peer: str, leader: str, folder: Path, options: argparse.Namespace) -> None:
-    def spawn(python: str = sys.executable, **variables: str) -> subprocess.Popen[str]:
+    def spawn(python: str = sys.executable) -> subprocess.Popen[str]:
         command = [python, Path(__file__).with_name("program.py"), str(options.seconds)]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        environment = os.environ | variables
-        process = subprocess.Popen(command, env=environment, start_new_session=True, **pipes)
+        process = subprocess.Popen(command, start_new_session=True, **pipes)
         kill_at_exit(process.pid)
         return stack.enter_context(process)
 
@@ -79,30 +74,32 @@ def compare(peer: str, leader: str, folder: Path, options: argparse.Namespace) -
         ours = Program(spawn(), leader)
         if peer == "trio":
             theirs = Program(spawn(), leader, peer)
-        elif peer == "release":
-            theirs = Program(spawn(**previous_release(folder)), leader)
         else:
             theirs = Program(spawn(options.python), start_servers(peer, folder, stack), peer)
-        print(f"{'':20}{'calls/s':>9}{peer:>9}{'ratio':>7}{'CPU us':>9}{peer:>9}{'ratio':>7}")
         for workload in WORKLOADS[peer]:
             if options.only in workload:
-                print_row(workload, ours, theirs, options.rounds)
+                record_rounds(workload, PEERS[peer], ours, theirs, options.rounds)
 
 
-def print_row(workload: str, ours: Program, theirs: Program, rounds: int) -> None:
-    figures: dict[Program, list[Figure]] = {ours: [], theirs: []}
+def record_rounds(workload: str, peer: str, ours: Program, theirs: Program, rounds: int) -> None:
+    kind, operation, callers = workload.split()
+    name = f"{kind} client: `{operation}`, {callers} at a time"
     for number in range(rounds):
-        for program in (ours, theirs) if number % 2 else (theirs, ours):
-            figures[program].append(program.measure(workload))
-    row = f"{workload:20}"
-    for field in Figure._fields:
-        left, right = ([getattr(each, field) for each in side] for side in figures.values())
-        ratio = median(a / b for a, b in zip(left, right, strict=True))
-        row += f"{median(left):9,.0f}{median(right):9,.0f}{ratio:7.2f}"
-    print(row, flush=True)
+        order = (ours, theirs) if number % 2 else (theirs, ours)
+        found = {program: program.measure(workload) for program in order}
+        record(name, "/s", found[ours].rate, found[theirs].rate, peer)
+        print(f"    CPU time per call: {found[ours].cpu_us:.0f} and {found[theirs].cpu_us:.0f} us")
 
 
-async def main() -> None:
+async def measure(options: argparse.Namespace, folder: Path) -> None:
+    async with RealCluster(folder / "tremula") as cluster:
+        await cluster.ready()
+        for peer in options.peers:
+            leader = str(cluster.endpoint(await cluster.leader()))
+            compare(peer, leader, folder / peer, options)
+
+
+def main() -> None:
     parser = argparse.ArgumentParser(prog="./dev bench clients", description=__doc__)
     parser.add_argument("peers", nargs="+", choices=WORKLOADS)
     parser.add_argument("--python", default=sys.executable, help="has the other systems' clients")
@@ -110,14 +107,9 @@ async def main() -> None:
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--seconds", type=float, default=0.5, help="per side and round")
     options = parser.parse_args()
-    with scratch_folder("clients-") as folder:
-        print(describe_fsync_cost(folder))
-        async with RealCluster(folder / "tremula") as cluster:
-            await cluster.ready()
-            for peer in options.peers:
-                leader = str(cluster.endpoint(await cluster.leader()))
-                compare(peer, leader, folder / peer, options)
+    with benchmark("clients") as folder:
+        trio.run(measure, options, folder)
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    main()

@@ -35,7 +35,7 @@ async def put_rate(count: int, system: System, seconds: float) -> Figures:
         start = time.monotonic() + WARM_UP_S
         with trio.move_on_after(WARM_UP_S + seconds):
             await load.keep_in_flight(count)
-    return {"puts/s": load.goodput(start, start + seconds), "p99 (ms)": load.percentile_ms(99)}
+    return {"puts (/s)": load.goodput(start, start + seconds), "p99 (ms)": load.percentile_ms(99)}
 
 
 async def latencies(system: System, seconds: float) -> Figures:
@@ -67,7 +67,10 @@ async def backlog(system: System, seconds: float) -> Figures:
     """Keep as many batches in flight as the system applies in half of the clients' timeout."""
     capacity = (await BulkLoad(seconds=CAPACITY_S).run(system)).goodput
     rates = await BulkLoad(seconds=seconds, in_flight=round(capacity * TIMEOUT_S / 2)).run(system)
-    return {"capacity (batches/s)": capacity, "goodput / capacity": rates.goodput / capacity}
+    return {
+        "capacity, in batches (/s)": capacity,
+        "successful batches (of capacity)": rates.goodput / capacity,
+    }
 
 
 async def overload(factor: int, system: System, seconds: float) -> Figures:
@@ -83,12 +86,12 @@ async def overload(factor: int, system: System, seconds: float) -> Figures:
         rates = await BulkLoad(seconds=seconds, rate=factor * capacity).run(system)
         recovery_s = await _recovery_s(client)
     return {
-        "capacity (batches/s)": capacity,
-        "offered / capacity": rates.offered / capacity,
-        "goodput / capacity": rates.goodput / capacity,
+        "capacity, in batches (/s)": capacity,
+        "offered batches (of capacity)": rates.offered / capacity,
+        "successful batches (of capacity)": rates.goodput / capacity,
         **stability,
         "peak memory (MiB)": system.peak_mib(),
-        "other client, p99 (ms)": probes.percentile_ms(99),
+        "another client's puts, p99 (ms)": probes.percentile_ms(99),
         "recovery (s)": recovery_s,
     }
 
@@ -96,7 +99,7 @@ async def overload(factor: int, system: System, seconds: float) -> Figures:
 async def hook_beside_bulk_load(system: System, seconds: float) -> Figures:
     async with _hook_delays(system, seconds) as delays:
         rates = await BulkLoad(seconds=seconds).run(system)
-    return {"batches/s": rates.goodput, "longest delay (s)": max(delays)}
+    return {"batches (/s)": rates.goodput, "longest delay (s)": max(delays)}
 
 
 async def settled_hook(system: System, seconds: float) -> Figures:

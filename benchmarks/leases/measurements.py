@@ -11,7 +11,7 @@ from time import perf_counter
 import trio
 
 from benchmarks.leases.connection import Connection, Lock, System
-from benchmarks.peers.targets import Target, at_most
+from benchmarks.peers.targets import Target, at_least, at_most
 
 RENEWED_TTL_S = 5
 SINGLE_TTL_S = 2
@@ -19,8 +19,8 @@ SINGLE_TTL_S = 2
 SINGLE_LEASES = 40
 SINGLE_INTERVAL_S = 0.053
 """Not a divisor of either system's polling interval, so that deadlines fall in all its phases."""
-MASS_TTL_S = 25
-"""Long enough to create all leases and their keys, also on a busy machine."""
+MASS_LEASES_PER_S = 1_000
+"""Sets a TTL that is long enough to create all leases and their keys."""
 RENEWALS_PER_CALL = 1_000
 CALLS_IN_FLIGHT = 64
 WRITE_INTERVAL_S = 0.005
@@ -46,9 +46,10 @@ class Figure:
     """A measured value, where lower is better, with the bounds that apply to Tremula's."""
 
     name: str
+    unit: str
     value: float
     target: Target | None = None
-    ratio_target: Target | None = None  # to etcd's value
+    ratio_target: Target | None = None  # for etcd's value divided by Tremula's
 
 
 async def renewals(system: System, sizes: Sizes) -> list[Figure]:
@@ -65,9 +66,12 @@ async def renewals(system: System, sizes: Sizes) -> list[Figure]:
         nursery.cancel_scope.cancel()
     return [
         Figure(
-            "renewals: server CPU (% of a core)", 100 * cores, ratio_target=at_most(2, regression=3)
+            f"CPU to renew {sizes.leases:,} leases of {RENEWED_TTL_S} s",
+            "% of a core",
+            100 * cores,
+            ratio_target=at_least(0.5, regression=0.33),
         ),
-        Figure("renewals: events added", events, target=at_most(0)),
+        Figure("events that those renewals add", "", events, target=at_most(0)),
     ]
 
 
@@ -83,19 +87,20 @@ async def expiry(system: System, sizes: Sizes) -> list[Figure]:
     late_ms = [1000 * (deleted[key] - deadline) for key, deadline in deadlines.items()]
     assert min(late_ms) > -5, f"a lease expired {-min(late_ms):.0f} ms early"
     return [
-        Figure("expiry: median delay (ms)", statistics.median(late_ms)),
-        Figure("expiry: longest delay (ms)", max(late_ms), target=at_most(250)),
+        Figure("median delay of an expiry", "ms", statistics.median(late_ms)),
+        Figure("longest delay of an expiry", "ms", max(late_ms), target=at_most(250)),
     ]
 
 
 async def mass_expiry(system: System, sizes: Sizes) -> list[Figure]:
     """Let all leases expire together, each with one key, while another client writes."""
+    ttl_s = 5 + sizes.leases // MASS_LEASES_PER_S
     leases: list[int] = []
     waits_s: list[float] = []
 
     async def create(numbers: range) -> None:
         for number in numbers:
-            leases.append(lease := await client.grant(MASS_TTL_S))
+            leases.append(lease := await client.grant(ttl_s))
             await client.put(f"leased/{number}", lease)
 
     async def keep_writing() -> None:
@@ -110,14 +115,14 @@ async def mass_expiry(system: System, sizes: Sizes) -> list[Figure]:
         async with trio.open_nursery() as nursery:
             for first in range(CALLS_IN_FLIGHT):
                 nursery.start_soon(create, range(first, sizes.leases, CALLS_IN_FLIGHT))
-        deadline = perf_counter() + MASS_TTL_S
+        deadline = perf_counter() + ttl_s
         for first in range(0, len(leases), RENEWALS_PER_CALL):
             await client.renew(leases[first : first + RENEWALS_PER_CALL])
         await keep_writing()
     gone_ms = 1000 * (max(deleted.values()) - deadline)
     return [
-        Figure("mass expiry: all gone after (ms)", gone_ms, target=at_most(2_000)),
-        Figure("mass expiry: slowest other write (ms)", 1000 * max(waits_s), target=at_most(100)),
+        Figure(f"expiring {sizes.leases:,} leases together", "ms", gone_ms, target=at_most(2_000)),
+        Figure("the slowest other write meanwhile", "ms", 1000 * max(waits_s), target=at_most(100)),
     ]
 
 
@@ -130,8 +135,8 @@ async def locks(system: System, sizes: Sizes) -> list[Figure]:
             for name, hold_s in (("", QUEUED_S / (count - 1)), (", no hold", 0.0)):
                 seconds = sizes.seconds if hold_s else sizes.seconds / 4
                 found = [await _handover_ms(kind, hold_s, seconds) for kind in kinds]
-                title = f"handover: {count} contenders{name} (ms)"
-                figures.append(Figure(title, min(found), ratio_target=at_most(1.5)))
+                title = f"lock handover, {count} contenders{name}"
+                figures.append(Figure(title, "ms", min(found), ratio_target=at_least(0.67)))
     return figures
 
 

@@ -1,4 +1,4 @@
-"""The etcd benchmarks. README.md lists the workloads."""
+"""The etcd benchmarks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from benchmarks.peers import etcd_workloads as workloads
 from benchmarks.peers.etcd_cluster import EtcdCluster
 from benchmarks.peers.grpc_wire import GrpcConnection
-from benchmarks.peers.rows import Row, Workload, downtime_row, measure
+from benchmarks.peers.rows import Row, Workload, measure
 
 WARM_UP_S = 0.5
 WATCH_RATE = 200
@@ -27,7 +27,6 @@ class EtcdBench:
             "put-64-on-8": self._closed_loop(8, 64, workloads.puts(keys)),
             "txn100-16-on-1": self._closed_loop(1, 16, workloads.transactions(keys), 100),
             "txn100-16-on-8": self._closed_loop(8, 16, workloads.transactions(keys), 100),
-            "get-1": self._closed_loop(1, 1, workloads.gets(keys)),
             "get-64-on-1": self._closed_loop(1, 64, workloads.gets(keys)),
             "get-64-on-8": self._closed_loop(8, 64, workloads.gets(keys)),
             "watch-200-per-s": self._watch,
@@ -45,34 +44,27 @@ class EtcdBench:
     def _closed_loop(
         self, connections: int, in_flight: int, calls: Iterator[workloads.Call], weight: int = 1
     ) -> Workload:
-        def run(name: str, number: int) -> Row:
+        def run() -> Row:
             leader = self._cluster.leader()
             with self._connected(leader, connections) as opened:
                 workloads.closed_loop(opened, in_flight, calls, WARM_UP_S)
                 return measure(
                     self._cluster,
-                    name,
-                    number,
-                    leader,
-                    weight,
                     lambda: workloads.closed_loop(opened, in_flight, calls, self._seconds),
+                    weight,
                 )
 
         return run
 
-    def _watch(self, name: str, number: int) -> Row:
+    def _watch(self) -> Row:
         leader = self._cluster.leader()
         with self._connected(leader, 2) as (writer, watcher):
             return measure(
                 self._cluster,
-                name,
-                number,
-                leader,
-                1,
                 lambda: workloads.watch_latency(writer, watcher, WATCH_RATE, self._seconds),
             )
 
-    def _kill_leader(self, name: str, number: int) -> Row:
+    def _kill_leader(self) -> Row:
         """Measure the downtime after killing the leader, then restart the killed member."""
         leader = self._cluster.leader()
         with ExitStack() as stack:
@@ -84,7 +76,7 @@ class EtcdBench:
             gap = workloads.failover_seconds(lambda: self._cluster.kill(leader), survivors)
         self._cluster.start(leader)
         self._cluster.leader()
-        return downtime_row(self._cluster, name, number, gap)
+        return Row(per_second=0, p50_ms=1000 * gap)
 
     @contextmanager
     def _connected(self, member: int, count: int) -> Iterator[list[GrpcConnection]]:

@@ -1,4 +1,4 @@
-"""The NATS JetStream benchmarks. README.md lists the workloads."""
+"""The NATS JetStream benchmarks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ WARM_UP_S = 0.5
 DELIVERY_RATE = 200
 CONSUMERS = 3
 EVENTS = 120_000
-"""The size of the backlog in the consumer workloads."""
+"""The size of the backlog in the consumer workloads, if they last a second or more."""
 TRIES, PAUSE_S = 10, 0.5
 
 
@@ -31,6 +31,7 @@ class NatsBench:
     def __init__(self, cluster: NatsCluster, seconds: float) -> None:
         self._cluster = cluster
         self._seconds = seconds
+        self._events = EVENTS // 10 if seconds < 1 else EVENTS
         self._names = (f"c{number}" for number in itertools.count(1))
         single, pipelined = workloads.single(SUBJECT), workloads.pipelined(SUBJECT)
         atomic = workloads.atomic(SUBJECT)
@@ -39,9 +40,7 @@ class NatsBench:
             "publish-64-on-1": self._publish(1, 64, single),
             "publish-64-on-8": self._publish(8, 64, single),
             "pipe100-16-on-1": self._publish(1, 16, pipelined, workloads.BATCH),
-            "pipe100-16-on-8": self._publish(8, 16, pipelined, workloads.BATCH),
             "atomic100-16-on-1": self._publish(1, 16, atomic, workloads.BATCH),
-            "atomic100-16-on-8": self._publish(8, 16, atomic, workloads.BATCH),
             "deliver-200-per-s": self._deliver,
             "partitioned-3": self._partitioned,
             "competing-3": self._competing,
@@ -53,22 +52,19 @@ class NatsBench:
     def _publish(
         self, connections: int, in_flight: int, shape: workloads.PublishShape, weight: int = 1
     ) -> Workload:
-        def run(name: str, number: int) -> Row:
+        def run() -> Row:
             leader = self._cluster.leader()
             with self._connected(leader, connections) as opened:
                 workloads.closed_loop(opened, in_flight, shape, WARM_UP_S)
                 return measure(
                     self._cluster,
-                    name,
-                    number,
-                    leader,
-                    weight,
                     lambda: workloads.closed_loop(opened, in_flight, shape, self._seconds),
+                    weight,
                 )
 
         return run
 
-    def _deliver(self, name: str, number: int) -> Row:
+    def _deliver(self) -> Row:
         """Measure latency to an ordered consumer: pushed, in order, without acknowledgements."""
         leader = self._cluster.leader()
         subject = b"bench.deliver"
@@ -81,10 +77,6 @@ class NatsBench:
             try:
                 return measure(
                     self._cluster,
-                    name,
-                    number,
-                    leader,
-                    1,
                     lambda: workloads.delivery_latency(
                         publisher, consumer, subject, DELIVERY_RATE, self._seconds
                     ),
@@ -92,29 +84,27 @@ class NatsBench:
             finally:
                 self._delete(ordered)
 
-    def _partitioned(self, name: str, number: int) -> Row:
+    def _partitioned(self) -> Row:
         """Measure consumption with one durable consumer per member and subject.
 
         Each member acknowledges the newest message of a read, which covers all earlier ones.
         """
         subjects = [f"bench.part.{part}" for part in range(CONSUMERS)]
         config = {"ack_policy": "all", "max_ack_pending": -1}
-        return self._consume(name, number, subjects, [(config, one) for one in subjects])
+        return self._consume(subjects, [(config, one) for one in subjects])
 
-    def _competing(self, name: str, number: int) -> Row:
+    def _competing(self) -> Row:
         """Measure three clients that share one consumer and acknowledge every message."""
         config = {"ack_policy": "explicit", "max_ack_pending": CONSUMERS * workloads.PULL * 2}
-        return self._consume(name, number, ["bench.jobs"], [(config, "bench.jobs")])
+        return self._consume(["bench.jobs"], [(config, "bench.jobs")])
 
-    def _consume(
-        self, name: str, number: int, subjects: list[str], consumers: list[tuple[Any, str]]
-    ) -> Row:
+    def _consume(self, subjects: list[str], consumers: list[tuple[Any, str]]) -> Row:
         """Fill the subjects, then drain them with three clients."""
         leader = self._cluster.leader()
         with self._connected(leader, 1) as (connection,):
             for subject in subjects:
                 connection.request(f"$JS.API.STREAM.PURGE.{STREAM}", {"filter": subject})
-            workloads.fill(connection, [one.encode() for one in subjects], EVENTS)
+            workloads.fill(connection, [one.encode() for one in subjects], self._events)
         created = [
             self._consumer({"durable_name": "", **one}, subject) for one, subject in consumers
         ]
@@ -125,12 +115,7 @@ class NatsBench:
                 consumer, at = created[turn % len(created)]
                 pullers.append(workloads.Puller(self._cluster.connect(at), STREAM, consumer, every))
             return measure(
-                self._cluster,
-                name,
-                number,
-                leader,
-                1,
-                lambda: workloads.consume(pullers, EVENTS, self._seconds),
+                self._cluster, lambda: workloads.consume(pullers, self._events, self._seconds)
             )
         finally:
             for puller in pullers:

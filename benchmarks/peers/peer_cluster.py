@@ -119,9 +119,6 @@ class PeerCluster(ABC):
         """Return each member's user and system CPU time so far."""
         return [_cpu_seconds(process.pid) if process else 0.0 for process in self._processes]
 
-    def resident_mib(self) -> list[float]:
-        return [resident_mib(process.pid) if process else 0.0 for process in self._processes]
-
 
 def free_ports(count: int) -> list[int]:
     """Return unused ports. They are all bound at the same time, so they are distinct."""

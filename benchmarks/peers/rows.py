@@ -1,4 +1,4 @@
-"""Benchmark results, and the table that summarizes them."""
+"""The result of one workload of a peer, and the cost of an fsync."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ from pathlib import Path
 
 from benchmarks.peers.peer_cluster import PeerCluster, machine_busy_seconds
 
-CLIENT_CORES_MAX = 0.5
-"""A client that uses more than this fraction of a core may be the bottleneck, and is flagged."""
 FSYNCS = 50
 FSYNC_MS_MAX = 2.0
 
@@ -41,103 +39,33 @@ class Measured:
 class Row:
     """One workload in one round."""
 
-    peer: str
-    workload: str
-    round: int
     per_second: float
     p50_ms: float
-    p99_ms: float
-    calls: int
-    failed: int
-    client_cores: float
-    client_us_per_call: float
-    server_cores: list[float]
-    other_cores: float
-    leader_us_per_call: float
+    client_cores: float = 0.0
+    server_cores: float = 0.0
+    other_cores: float = 0.0
+    failed: int = 0
 
 
-Workload = Callable[[str, int], Row]
-"""Takes the workload's name and the round number, and returns the result."""
+Workload = Callable[[], Row]
 
 
-def measure(
-    cluster: PeerCluster,
-    name: str,
-    number: int,
-    leader: int,
-    weight: int,
-    run: Callable[[], Measured],
-) -> Row:
+def measure(cluster: PeerCluster, run: Callable[[], Measured], weight: int = 1) -> Row:
     """Run a workload and record its CPU usage. `weight` is the number of operations per call."""
     busy_before = machine_busy_seconds()
-    servers_before, client_before = cluster.cpu_seconds(), time.process_time()
+    servers_before, client_before = sum(cluster.cpu_seconds()), time.process_time()
     measured = run()
     client = time.process_time() - client_before
-    servers = [
-        after - before for before, after in zip(servers_before, cluster.cpu_seconds(), strict=True)
-    ]
-    others = machine_busy_seconds() - busy_before - client - sum(servers)
-    calls = max(measured.calls, 1)
+    servers = sum(cluster.cpu_seconds()) - servers_before
+    others = machine_busy_seconds() - busy_before - client - servers
     return Row(
-        peer=cluster.title,
-        workload=name,
-        round=number,
         per_second=measured.calls * weight / measured.seconds,
         p50_ms=measured.median_ms,
-        p99_ms=measured.percentile_ms(99),
-        calls=measured.calls,
-        failed=measured.failed,
         client_cores=client / measured.seconds,
-        client_us_per_call=client / calls * 1e6,
-        server_cores=[one / measured.seconds for one in servers],
+        server_cores=servers / measured.seconds,
         other_cores=max(others, 0.0) / measured.seconds,
-        leader_us_per_call=servers[leader] / calls * 1e6,
+        failed=measured.failed,
     )
-
-
-def downtime_row(cluster: PeerCluster, name: str, number: int, seconds: float) -> Row:
-    """Return a row that reports downtime in `p50_ms` and `p99_ms`."""
-    return Row(
-        peer=cluster.title,
-        workload=name,
-        round=number,
-        per_second=0.0,
-        p50_ms=seconds * 1000,
-        p99_ms=seconds * 1000,
-        calls=1,
-        failed=0,
-        client_cores=0.0,
-        client_us_per_call=0.0,
-        server_cores=[],
-        other_cores=0.0,
-        leader_us_per_call=0.0,
-    )
-
-
-def table(rows: list[Row]) -> str:
-    """Format the medians over all rounds, one line per workload. The last 3 columns are cores."""
-    lines = [
-        f"{'workload':20} {'per second':>10} {'p50 ms':>8} {'p99 ms':>8}"
-        f" {'us/call':>8} {'client':>7} {'servers':>8} {'others':>7}"
-    ]
-    for name in dict.fromkeys(row.workload for row in rows):
-        mine = [row for row in rows if row.workload == name]
-        client = statistics.median(row.client_cores for row in mine)
-        values = (
-            statistics.median(row.per_second for row in mine),
-            statistics.median(row.p50_ms for row in mine),
-            statistics.median(row.p99_ms for row in mine),
-            statistics.median(row.client_us_per_call for row in mine),
-            statistics.median(sum(row.server_cores) for row in mine),
-            statistics.median(row.other_cores for row in mine),
-        )
-        lines.append(
-            f"{name:20} {values[0]:10,.0f} {values[1]:8.2f} {values[2]:8.2f}"
-            f" {values[3]:8.1f} {client:7.2f} {values[4]:8.2f} {values[5]:7.2f}"
-            + (" CLIENT-BOUND?" if client > CLIENT_CORES_MAX else "")
-            + (f" FAILED {sum(r.failed for r in mine)}" if any(r.failed for r in mine) else "")
-        )
-    return "\n".join(lines)
 
 
 def in_memory(folder: Path) -> bool:
@@ -157,6 +85,13 @@ def describe_fsync_cost(folder: Path) -> str:
     """
     if in_memory(folder.resolve()):
         return f"{folder} is in memory: an fsync costs nothing there, the figures say nothing"
+    median_ms = fsync_ms(folder)
+    busy = ": this machine is too busy for rates" if median_ms > FSYNC_MS_MAX else ""
+    return f"an fsync under {folder} takes {median_ms:.2f} ms{busy}"
+
+
+def fsync_ms(folder: Path) -> float:
+    """Return the median time of a small write with its fsync."""
     times: list[float] = []
     with (folder / "fsync").open("wb", buffering=0) as file:
         for _ in range(FSYNCS):
@@ -164,6 +99,4 @@ def describe_fsync_cost(folder: Path) -> str:
             file.write(b"x" * 200)
             os.fsync(file.fileno())
             times.append(time.perf_counter() - began)
-    median_ms = statistics.median(times) * 1000
-    busy = ": this machine is too busy for rates" if median_ms > FSYNC_MS_MAX else ""
-    return f"an fsync under {folder} takes {median_ms:.2f} ms{busy}"
+    return statistics.median(times) * 1000

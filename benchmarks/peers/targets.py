@@ -1,4 +1,4 @@
-"""Judge a figure by its target, and by what has been published for it. See ../README.md."""
+"""Judge a figure by its target, and by what has been published for it."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ async def run_rounds(client: TrioClient, handler: str) -> Work:
 
 async def count(name: str, environment: dict[str, str]) -> Work:
     with scratch_folder("work-") as folder:
-        node = open_cluster(folder, CODE, settings=ON_NODES, release=environment, names=("a",))
+        node = open_cluster(folder, CODE, settings=ON_NODES, environment=environment, names=("a",))
         async with node as client:
             await run_rounds(client, WORKLOADS[name])  # fills the caches, and lets series grow
             return await run_rounds(client, WORKLOADS[name])

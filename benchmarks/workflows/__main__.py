@@ -5,51 +5,41 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-from collections import defaultdict
 from collections.abc import Callable
-from contextlib import AbstractContextManager
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
-from statistics import median
 from urllib.request import urlopen
 
 import trio
 
-from benchmarks.peers.peer_cluster import HOST, PeerNotInstalled
+from benchmarks.peers.figures import benchmark, record
+from benchmarks.peers.peer_cluster import HOST
 from benchmarks.peers.queues.servers import PostgresServer, RedisServer
-from benchmarks.peers.rows import describe_fsync_cost
+from benchmarks.peers.targets import at_least, at_most
 from benchmarks.workflows.systems import Programs, TemporalServer, open_programs
-from tests.harness.cleanup import scratch_folder
 from tests.harness.processes import RealCluster
 
 OURS = "tremula"
-SERVERS = {"dbos": PostgresServer, "temporal": TemporalServer, "celery": RedisServer}
+SERVERS = {"DBOS": PostgresServer, "Temporal": TemporalServer, "Celery": RedisServer}
 CONCURRENCY = 64
 PUTS = 150
+UNCHANGED = at_least(0.9)
 
 
 class Benchmark:
-    """Each part prints its figures and its targets."""
+    """Each part records its figures."""
 
     def __init__(self, options: argparse.Namespace, folder: Path) -> None:
-        self.missed = 0
         self._options = options
         self._folder = folder
 
     async def steps(self) -> None:
-        rates = defaultdict(list)
+        def rate(programs: Programs, is_warm_up: bool) -> float:
+            return programs.rate(CONCURRENCY, 0 if is_warm_up else self._options.seconds)
 
-        def measure(name: str, programs: Programs) -> None:
-            programs.rate(CONCURRENCY, 0)  # warm up
-            rates[name].append(programs.rate(CONCURRENCY, self._options.seconds))
-            print(f"{name} x{len(programs.processes)}: {rates[name][-1]:.1f} runs/s")
-
-        for name in ("dbos", "temporal"):
-            self._measure_peer(name, measure)
+        name = f"runs of five empty steps, {CONCURRENCY} at a time"
         async with RealCluster(self._folder / "steps") as cluster:
-            self._measure(partial(_our_programs, cluster), partial(measure, OURS))
-        peers = max(rates["dbos"] + rates["temporal"])
-        self._target("runs per second, to the faster peer", max(rates[OURS]) / peers, least=3)
+            self._compare(name, "/s", rate, cluster, ["DBOS", "Temporal"])
 
     async def alone(self) -> None:
         (folder := self._folder / "alone-dbos").mkdir()
@@ -68,12 +58,11 @@ class Benchmark:
         """Take turns, so that other load on the machine affects both. The first round warms up."""
         seconds = self._options.seconds / 20
         times = [[each.step_ms(steps, seconds) for each in (ours, dbos)] for _ in range(12)][1:]
-        ratio = median(ours_ms / dbos_ms for ours_ms, dbos_ms in times)
-        ours_ms, dbos_ms = map(median, zip(*times, strict=True))
-        name = f"time per step of {steps} on {'the leader' if on_leader else 'a follower'}"
-        print(f"{name}: {ours_ms:.2f} ms, DBOS {dbos_ms:.2f} ms, ratio {ratio:.2f}")
-        if on_leader:
-            self._target(f"{name}, to DBOS", ratio, most=1)
+        place = "the leader" if on_leader else "a follower"
+        name = f"time per step of a lone run of {steps} steps, on {place}"
+        target = at_least(1) if on_leader else None
+        for ours_ms, dbos_ms in times:
+            record(name, "ms", ours_ms, dbos_ms, "DBOS", ratio_target=target)
 
     async def calls(self) -> None:
         async with RealCluster(self._folder / "calls") as cluster:
@@ -87,29 +76,26 @@ class Benchmark:
     def _compare_calls(self, ours: Programs, count: int, name: str) -> None:
         """Compare `run.call` with a step that uses `client.call`. The first turn warms up."""
         times = ours.call("calls", count, self._options.seconds / 20, 12)[0][1:]
-        run_ms, step_ms = map(median, zip(*times, strict=True))
-        print(f"{name}: run.call {run_ms:.2f} ms, client.call in a step {step_ms:.2f} ms")
-        self._target(f"{name}, to a step", median(run / step for run, step in times), most=1)
+        for run_ms, step_ms in times:
+            record(name, "ms", run_ms, step_ms, "a step", ratio_target=at_least(1))
 
     async def children(self) -> None:
-        times = defaultdict(list)
+        def fan_out_s(programs: Programs, is_warm_up: bool) -> float:
+            return programs.fan_out_s(100 if is_warm_up else self._options.children)
 
-        def measure(name: str, programs: Programs) -> None:
-            programs.fan_out_s(100)  # warm up
-            times[name].append(programs.fan_out_s(self._options.children))
-            print(f"{name} x{len(programs.processes)}: joined in {times[name][-1]:.2f} s")
-
-        self._measure_peer("celery", measure)
+        name = f"{self._options.children:,} children and their join"
         async with RealCluster(self._folder / "children") as cluster:
-            self._measure(partial(_our_programs, cluster), partial(measure, OURS))
-            self._target("longest apply in ms, at most", _longest_apply_ms(cluster), most=50)
-        self._target("fan-out speed, to Celery", min(times["celery"]) / min(times[OURS]), least=3)
+            self._compare(name, "s", fan_out_s, cluster, ["Celery"])
+            longest_ms = _longest_apply_ms(cluster)
+        record("the longest apply meanwhile, at most", "ms", longest_ms, target=at_most(50))
 
     async def length(self) -> None:
         async with RealCluster(self._folder / "length") as cluster:
             with _our_programs(cluster, 1) as ours:
-                ratios = [ours.step_ms(1000, 0) / ours.step_ms(100, 1) for _ in range(3)]
-        self._target("time per step of 1,000, to that of 100", median(ratios), most=1.1)
+                for _ in range(self._options.rounds):
+                    times_ms = ours.step_ms(1000, 0), ours.step_ms(100, 1)
+                    name = "time per step of a run of 1,000 steps"
+                    record(name, "ms", *times_ms, "of 100", ratio_target=UNCHANGED)
 
     async def waiting(self) -> None:
         """Compare two clusters in turns, so that other load on the machine affects both."""
@@ -121,31 +107,38 @@ class Benchmark:
             with _our_programs(few, 1), _our_programs(many, 1) as ours:
                 (before,) = ours.call("suspend", count // 20)  # fills the worker's buffers
                 (after,) = ours.call("suspend", count - count // 20)
-                ratios = [await _put_cpu_s(many) / await _put_cpu_s(few) for _ in range(11)]
-        self._target(f"CPU per put with {count:,} waiting runs, to none", median(ratios), most=1.1)
-        self._target(f"worker's memory, to that with {count // 20:,}", after / before, most=1.1)
+                name = f"CPU time of {PUTS} puts with {count:,} waiting runs"
+                for _ in range(11):
+                    times_s = await _put_cpu_s(many), await _put_cpu_s(few)
+                    record(name, "s", *times_s, "with none", ratio_target=UNCHANGED)
+        name = f"a worker's memory, relative to that with {count // 20:,} runs"
+        record(name, "", after / before, target=at_most(1.1))
 
-    def _measure_peer(self, name: str, measure: Callable[[str, Programs], None]) -> None:
-        (self._folder / name).mkdir()
-        with SERVERS[name](self._folder / name) as server:
-            print(f"{name} on {server.title}")
-            start = partial(open_programs, self._options.python, name, arguments=[server.address])
-            self._measure(start, partial(measure, name))
-
-    def _measure(
+    def _compare(
         self,
-        start: Callable[[int], AbstractContextManager[Programs]],
-        measure: Callable[[Programs], None],
+        name: str,
+        unit: str,
+        measure: Callable[[Programs, bool], float],
+        cluster: RealCluster,
+        peers: list[str],
     ) -> None:
-        for count in self._options.processes:
-            with start(count) as programs:
-                measure(programs)
-
-    def _target(self, name: str, value: float, *, least: float = 0, most: float = 0) -> None:
-        is_met = value >= least if least else value <= most
-        self.missed += not is_met
-        bound = f">= {least}" if least else f"<= {most}"
-        print(f"{name:52}{value:8.2f}  {bound}{'' if is_met else '  MISSED'}")
+        """Start the workers of all systems, warm them up, and let them take turns."""
+        count = self._options.processes
+        with ExitStack() as stack:
+            ours = stack.enter_context(_our_programs(cluster, count))
+            theirs = {}
+            for peer in peers:
+                (self._folder / peer).mkdir()
+                server = stack.enter_context(SERVERS[peer](self._folder / peer))
+                start = open_programs(self._options.python, peer.lower(), count, [server.address])
+                theirs[peer] = stack.enter_context(start)
+            for programs in (ours, *theirs.values()):
+                measure(programs, True)
+            for _ in range(self._options.rounds):
+                mine = measure(ours, False)
+                for peer, programs in theirs.items():
+                    other = measure(programs, False)
+                    record(name, unit, mine, other, peer, ratio_target=at_least(3))
 
 
 def _our_programs(
@@ -181,27 +174,21 @@ def _cpu_s(cluster: RealCluster) -> float:
     return sum(int(file.read_text().split()[0]) for file in files) / 1e9
 
 
-def main() -> int:
+def main() -> None:
     parts = ["steps", "alone", "calls", "children", "length", "waiting"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--python", default=sys.executable, help="has the peers' packages")
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
-    parser.add_argument("--processes", nargs="+", type=int, default=[1, 2], help="the best counts")
+    parser.add_argument("--processes", type=int, default=2, help="workers of each system")
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5)
     parser.add_argument("--children", type=int, default=10_000)
     parser.add_argument("--waiting", type=int, default=100_000)
     options = parser.parse_args()
-    with scratch_folder("tremula-workflows-") as folder:
-        folder.chmod(0o711)  # PostgreSQL may run as another user
-        print(describe_fsync_cost(folder))
-        benchmark = Benchmark(options, folder)
-        try:
-            for part in options.only:
-                trio.run(getattr(benchmark, part))
-        except PeerNotInstalled as error:
-            parser.error(str(error))
-    return 1 if benchmark.missed else 0
+    with benchmark("workflows") as folder:
+        for part in options.only:
+            trio.run(getattr(Benchmark(options, folder), part))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

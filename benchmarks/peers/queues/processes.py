@@ -14,7 +14,7 @@ from struct import Struct
 from types import TracebackType
 from typing import Any, Self
 
-from benchmarks.peers.queues.servers import QueueServer, tree_cpu_seconds
+from benchmarks.peers.queues.servers import QueueServer
 from benchmarks.peers.queues.systems import System
 from tests.harness.cleanup import kill_at_exit
 
@@ -134,9 +134,6 @@ class Programs:
         if len(self._starts) != self._submitted:
             raise QueueFailed(self._progress())
         return finished
-
-    def cpu_seconds(self) -> float:
-        return sum(tree_cpu_seconds(one.pid) for one in (*self._submitters, *self._workers))
 
     def _wait_for(self, jobs: int) -> None:
         deadline = time.monotonic() + TIMEOUT_S

@@ -80,14 +80,19 @@ class RedisServer(QueueServer):
             return None
 
 
+def find_postgres() -> str | None:
+    """Return the server in PATH, or the newest one in Debian's installation folder."""
+    versions = sorted(DEBIAN_POSTGRES.glob("*/bin/postgres"), key=lambda at: int(at.parts[-3]))
+    return shutil.which("postgres") or (str(versions[-1]) if versions else None)
+
+
 class PostgresServer(QueueServer):
     """PostgreSQL with its defaults for durability: `fsync` and `synchronous_commit` are on."""
 
     name = "PostgreSQL"
 
     def __init__(self, folder: Path) -> None:
-        versions = sorted(DEBIAN_POSTGRES.glob("*/bin/postgres"), key=lambda at: int(at.parts[-3]))
-        binary = shutil.which("postgres") or (str(versions[-1]) if versions else None)
+        binary = find_postgres()
         if binary is None:
             raise ServerNotInstalled("postgres", "postgresql")
         super().__init__(binary, folder)

@@ -8,7 +8,6 @@ app = Celery("bench")
 app.conf.update(
     task_acks_late=True,
     task_ignore_result=True,
-    worker_prefetch_multiplier=128,
     broker_connection_retry_on_startup=True,
 )
 no_op = app.task(name="no_op")(program.no_op)
