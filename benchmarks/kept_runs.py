@@ -36,7 +36,7 @@ async def answer(order):
     return {"order": order, "ok": True}
 """
 CALLERS = 64
-JOBS, RUNS = 4_000, 640  # in one round, if the node has more finished runs than that
+JOBS, RUNS = 4_000, 640  # in one round, but at most a quarter of the finished runs
 SEARCHES = 200
 LARGE_BUDGET = 2**40
 # Copies have negative ids, so that they are the oldest, and keys in no order, like those of orders.
@@ -138,7 +138,10 @@ async def rate_of(work: Callable[[Client], Awaitable[object]], client: Client, c
 
 
 async def compare_rates(label: str, empty: Client, full: Client, runs: int, rounds: int) -> None:
-    for name, work, count in (("jobs", notify, min(JOBS, runs)), ("runs", fulfil, min(RUNS, runs))):
+    for name, work, count in (
+        ("jobs", notify, min(JOBS, runs // 4)),
+        ("runs", fulfil, min(RUNS, runs // 4)),
+    ):
         for _ in range(rounds):
             alone, beside = await rate_of(work, empty, count), await rate_of(work, full, count)
             record(f"{name} {label}", "/s", beside, alone, "an empty node")

@@ -257,7 +257,7 @@ async def measure_row(
     place: str, row: Row, new_trial: Callable[[float], Trial], rounds: int
 ) -> None:
     await time_ms(row.path, new_trial(0))  # loads the code
-    target = at_least(1 / row.target_puts) if row.target_puts else None
+    target = at_least(round(1 / row.target_puts, 3)) if row.target_puts else None
     for mean_pause_s, suffix in ((0, ""), (PAUSE_S, ", after a pause")):
         for _ in range(rounds):
             pause_s = mean_pause_s * random.uniform(0.5, 1.5)

@@ -44,11 +44,11 @@ PARTS = {
     ),
     "hooks": Part(45, [], [f"hooks --only rates --events-percent {{50|2}} {ROUNDS}"]),
     "latency": Part(20, [], ["latency --main-paths --rounds {9|1}"]),
-    "rules": Part(35, [], [f"veto {ROUNDS} --seconds 0.5", "first-pass --keys {10000|1000}"]),
+    "rules": Part(40, [], [f"veto {ROUNDS} --seconds 0.5", "first-pass --keys {20000|1000}"]),
     "jobs": Part(
-        50,
+        60,
         ["Celery", "RQ", "Redis", "procrastinate", "PostgreSQL"],
-        [f"workers --python PYTHON --jobs {{6000|500}} {ROUNDS}"],
+        [f"workers --python PYTHON --jobs {{10000|500}} {ROUNDS}"],
     ),
     "workflows": Part(
         70,
@@ -58,12 +58,12 @@ PARTS = {
             f" --seconds {{2|0.3}} --children {{1000|100}} {ROUNDS}"
         ],
     ),
-    "finished-runs": Part(60, [], [f"kept-runs --runs {{100000|200}} {ROUNDS}"]),
-    "etcd": Part(115, ["etcd"], [f"compare {TIMED} --failovers {{3|1}}"]),
-    "etcd-port": Part(65, ["etcd"], [f"etcd-port {TIMED}"]),
+    "finished-runs": Part(60, [], [f"kept-runs --runs {{100000|400}} {ROUNDS}"]),
+    "etcd": Part(100, ["etcd"], [f"compare {TIMED} --failovers {{3|1}}"]),
+    "etcd-port": Part(55, ["etcd"], [f"etcd-port {TIMED}"]),
     "http": Part(35, ["etcd"], [f"http {TIMED}"]),
     "leases": Part(100, ["etcd"], ["leases --seconds {2|0.5} {|--leases 200 --connections 4}"]),
-    "backup": Part(45, ["etcd"], [f"backup --keys {{100000|2000}} {ROUNDS} --seconds {{2|0.5}}"]),
+    "backup": Part(60, ["etcd"], [f"backup --keys {{200000|2000}} {ROUNDS} --seconds {{2|0.5}}"]),
     "conditions": Part(
         95,
         ["etcd"],
