@@ -245,10 +245,10 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "page", generate.generated_pages(), ids=lambda path: path.relative_to(DOCS).as_posix()
+    "page", generate.generated_pages(), ids=lambda path: path.relative_to(ROOT).as_posix()
 )
 def test_generated_sections_are_current(page: Path) -> None:
-    """The committed reference matches the code."""
+    """The committed pages match the code and the results of the benchmarks."""
     is_current = generate.render(page) == page.read_text()
     assert is_current, f"{page.name} is out of date: run ./dev docs --generate"
 

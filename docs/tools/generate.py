@@ -1,4 +1,4 @@
-"""Update the generated sections of the manual: `./dev docs --generate`.
+"""Update the generated sections of the manual and the README: `./dev docs --generate`.
 
 A page marks a section with `<!-- generated: NAME -->` and `<!-- end generated -->`. Everything
 between the two lines is replaced, and the rest of the page is written by hand. The TypeScript
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from docs.tools import python_reference, sections, typescript
+from docs.tools import measurements, python_reference, sections, typescript
 from docs.tools.commands import render_commands
 from docs.tools.configuration import render_older_keys, render_reference
 from docs.tools.limits import render_limits
@@ -35,6 +35,7 @@ RENDERERS: dict[str, Callable[[], str]] = {
     "longest-waits": sections.render_longest_waits,
     "defaults": sections.render_defaults,
     "job-states": sections.render_job_states,
+    **measurements.renderers(),
     **{
         f"python-{page}": partial(python_reference.render_page, page)
         for page in python_reference.PAGES
@@ -48,7 +49,8 @@ RENDERERS: dict[str, Callable[[], str]] = {
 
 
 def generated_pages() -> list[Path]:
-    return [page for page in sorted(DOCS.rglob("*.md")) if SECTION.search(page.read_text())]
+    pages = [DOCS.parent / "README.md", *sorted(DOCS.rglob("*.md"))]
+    return [page for page in pages if SECTION.search(page.read_text())]
 
 
 def render(page: Path) -> str:
