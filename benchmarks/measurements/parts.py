@@ -62,7 +62,7 @@ PARTS = {
     "etcd": Part(100, ["etcd"], [f"compare {TIMED} --failovers {{3|1}}"]),
     "etcd-port": Part(55, ["etcd"], [f"etcd-port {TIMED}"]),
     "http": Part(35, ["etcd"], [f"http {TIMED}"]),
-    "leases": Part(100, ["etcd"], ["leases --seconds {2|0.5} {|--leases 200 --connections 4}"]),
+    "leases": Part(125, ["etcd"], ["leases --seconds {2|0.5} {|--leases 200 --connections 4}"]),
     "backup": Part(60, ["etcd"], [f"backup --keys {{200000|2000}} {ROUNDS} --seconds {{2|0.5}}"]),
     "conditions": Part(
         95,

@@ -15,6 +15,7 @@ from tremula import __version__
 
 RESULTS = Path(__file__).with_name("results.json")
 PACKAGES = ("cluster", "hooks", "pubsub", "tremula")
+_BREAK_IN_FIGURE = re.compile(r"\n {5}|\n {4}(?=})")  # a line per figure keeps diffs readable
 
 
 class NotComparable(Exception):
@@ -76,5 +77,6 @@ class Results:
         """Replace the file atomically, so that a killed run leaves it complete."""
         temporary = self._path.with_suffix(".tmp")
         content = {"setup": self._setup, "parts": self.parts}
-        temporary.write_text(json.dumps(content, indent=1, ensure_ascii=False) + "\n")
+        text = json.dumps(content, indent=1, ensure_ascii=False)
+        temporary.write_text(_BREAK_IN_FIGURE.sub(" ", text) + "\n")
         temporary.replace(self._path)
