@@ -33,8 +33,8 @@ class GatewayLimits:
     callers_max: int = limit(128, "Most recent callers that keep a connection to the nodes.")
     viewers_max: int = limit(
         0,
-        "Viewers: streams and WebSockets with a ticket. 0 means 8192, and that `connections_max`,"
-        " `tickets_max` and `caller_streams_max` limit viewers if you have changed them.",
+        "Viewers: streams and WebSockets with a ticket. 0 means 8192, unless you have changed"
+        " `connections_max`, `tickets_max` or `caller_streams_max`.",
     )
     # A quarter of the connections that a node accepts.
     tickets_max: int = limit(256, "Tickets in use with nodes before 0.9; also see `viewers_max`.")
@@ -50,11 +50,17 @@ class GatewayLimits:
     idle_ms_max: int = limit(60_000, "Time that an idle connection stays open.")
 
     def applies_to_viewers(self, name: str) -> bool:
-        """Return whether a limit from before `viewers_max` was changed, and is not replaced by it.
+        """Return whether a limit from before `viewers_max` was set to restrict viewers.
 
-        Their defaults would allow only a few hundred viewers.
+        The defaults would allow only a few hundred. A higher limit that tokens share is no
+        restriction. Viewers that share `connections_max` need `tickets_max`, or they could fill it.
         """
-        return not self.viewers_max and getattr(self, name) != getattr(GatewayLimits(), name)
+        if self.viewers_max:
+            return False
+        value, default = getattr(self, name), getattr(GatewayLimits(), name)
+        if name == "tickets_max":
+            return bool(value != default) or self.applies_to_viewers("connections_max")
+        return bool(value < default)
 
     def __post_init__(self) -> None:
         """Check the relations between the limits."""

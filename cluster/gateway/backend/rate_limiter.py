@@ -154,7 +154,7 @@ def _viewer_limit(limits: GatewayLimits, descriptors_max: int | None) -> tuple[s
     """Return the name and the value of the limit on the number of viewers."""
     if limits.applies_to_viewers("connections_max"):
         return "connections_max", limits.connections_max
-    viewers_max = limits.viewers_max or VIEWERS_MAX
+    viewers_max = limits.viewers_max or max(VIEWERS_MAX, limits.connections_max)
     if descriptors_max is not None:  # other callers keep their connections, or half of all
         spare = max(descriptors_max - limits.connections_max, descriptors_max // 2)
         if spare < viewers_max:

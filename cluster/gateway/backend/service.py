@@ -19,7 +19,6 @@ from starlette.requests import HTTPConnection
 from starlette.types import Scope
 
 from cluster.core.config.gateway import Settings
-from cluster.core.config.gateway_limits import VIEWERS_MAX
 from cluster.core.metrics.counters import RateLimitedCounters
 from cluster.core.net import descriptors
 from cluster.core.node.refusals import Limit, Refusals
@@ -149,7 +148,8 @@ class Service:
         if key == DESCRIPTORS:
             limit = Limit.of_descriptors()
         else:
-            value = getattr(self.settings.limits, key) or VIEWERS_MAX  # only that one can be 0
+            # Only `viewers_max` can be 0.
+            value = getattr(self.settings.limits, key) or self.rate_limiter.viewer_connections_max
             limit = Limit.configured("gateway", key, value)
         self.refusals.record(limit, address)
 

@@ -49,12 +49,17 @@ HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 _MARKED_ID: Final = re.compile(r"0[0-9]")
 """Matches the id of an error event for history that is gone. A leading zero marks that id, and
 leaves it the same number for any client."""
+_TIME_ID: Final = re.compile(r"00[0-9]{13}")
+"""Matches the id of a stream that has no position yet: two zeros, and its start time in ms."""
 
 
 async def stream(call: RouteCall) -> Response:
     """`GET /events/stream`: stream new events, or those after a revision."""
     last_id = call.request.headers.get("last-event-id", "")
-    after = last_id or call.query.get("after")
+    if _TIME_ID.fullmatch(last_id):
+        start_ms, after = int(last_id), None
+    else:
+        start_ms, after = None, last_id or call.query.get("after")
     try:
         revision = number(after) if after else None
     except ValueError:
@@ -67,14 +72,20 @@ async def stream(call: RouteCall) -> Response:
     else:
         selection = Selection(KEY_EVENTS, watched_prefix=query["prefix"])
     is_resumed = bool(last_id) and not _MARKED_ID.match(last_id)
-    return _EventStream(call, selection, revision, is_resumed=is_resumed)
+    return _EventStream(call, selection, revision, start_ms, is_resumed=is_resumed)
 
 
 class _EventStream(Response):
     """The response. Until it has sent its status, it raises the error that should be sent."""
 
     def __init__(
-        self, call: RouteCall, selection: Selection, after: int | None, *, is_resumed: bool
+        self,
+        call: RouteCall,
+        selection: Selection,
+        after: int | None,
+        start_ms: int | None,
+        *,
+        is_resumed: bool,
     ) -> None:
         """`is_resumed` is for an EventSource that reconnects. Any error status closes it for good,
         and its page cannot read the reason."""
@@ -84,6 +95,7 @@ class _EventStream(Response):
         self._call = call
         self._selection = selection
         self._after = after
+        self._start_ms = start_ms  # in place of `after`, for a stream that began in an outage
         self._is_resumed = is_resumed
         self._is_head = call.request.method == "HEAD"
         self._names_bookmarks = call.flag("bookmarks")
@@ -107,6 +119,8 @@ class _EventStream(Response):
     async def _wait_started(self, events: GatewaySubscription) -> None:
         """Wait for the node's confirmation, or raise the error that refuses the stream."""
         requested_ms = round(time.time() * 1000)
+        if self._start_ms is not None:
+            events.start_at_time(self._start_ms)
         # An error status closes an EventSource permanently, and so would a proxy's 504.
         with suppress(TimeoutError):
             async with asyncio.timeout(VERIFY_TIMEOUT_MS / 1000):
@@ -117,7 +131,8 @@ class _EventStream(Response):
                     await self._released_check()
             elif events.error is not None:
                 raise events.error
-            elif self._after is None:
+            elif self._after is None and self._start_ms is None:
+                self._start_ms = requested_ms
                 events.start_at_time(requested_ms)
         except Compacted as error:
             # The EventSource gets an error event instead. That event's id has a leading zero, so
@@ -153,8 +168,8 @@ class _EventStream(Response):
             return b"%bevent: error\ndata: %b\n\n" % (mark, content)
         if kind == "closing":  # spread the reconnects
             return b"retry: %d\n\n" % randrange(*RETRY_MS)
-        if kind == "waiting":  # a comment, which keeps the connection open
-            return b": \n\n"
+        if kind == "waiting":  # so that a reconnect starts at the same time
+            return b"id: 00%013d\n\n" % (self._start_ms or 0)
         if self._names_bookmarks:
             return b"id: %b\nevent: bookmark\ndata: %b\n\n" % (content, content)
         return b"id: %b\n\n" % content  # this moves the reader's position and fires no event

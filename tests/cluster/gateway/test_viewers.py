@@ -56,6 +56,13 @@ class Site(NamedTuple):
     def socket_url(self, ticket: str) -> str:
         return f"ws://127.0.0.1:{self.api.port}{STREAM_PATH}?ticket={ticket}"
 
+    def first_id(self, ticket: str) -> str:
+        """Open a stream as an EventSource does, and close it after its first message."""
+        with closing(HTTPConnection("127.0.0.1", self.api.port, timeout=TIMEOUT_S)) as connection:
+            connection.request("GET", f"{STREAM_PATH}?pattern=room&ticket={ticket}")
+            with connection.getresponse() as response:
+                return response.readline().decode().removeprefix("id: ").strip()
+
     @contextmanager
     def view(
         self, ticket: str, query: str = "pattern=room", headers: dict[str, str] | None = None
@@ -253,21 +260,26 @@ def test_stale_tickets_lock_out_no_verified_one(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_streams_open_during_an_outage(tmp_path: Path) -> None:
-    """An error status would close an EventSource. No event after the status is missed."""
+    """An error status would close an EventSource. No event after the status is missed, even if the
+    connection is cut before the first bookmark."""
     cluster = RealCluster(tmp_path, ["a"])
 
     def run() -> None:
         with site_at(str(cluster.endpoint("a")), cluster.nodes["a"].data_dir) as site:
-            ticket, other = site.ticket("resumed"), site.ticket("new")
+            ticket, other, third = map(site.ticket, ("resumed", "new", "cut"))
             seen, missed = (site.admin.publish("room", b"") for _ in range(2))
+            site.first_id(third)
             with site.view(ticket), site.view(other), ExitStack() as stack:
                 trio.from_thread.run(cluster.kill, "a")
                 views = site.view(ticket, headers={"Last-Event-ID": str(seen)}), site.view(other)
                 with ThreadPoolExecutor() as threads:
+                    cut = threads.submit(site.first_id, third)
                     resumed, new = threads.map(stack.enter_context, views)
                 trio.from_thread.run(cluster.start, "a")
                 revision = site.admin.publish("room", b"")
                 assert (next(resumed), next(resumed), next(new)) == (missed, revision, revision)
+                with site.view(third, headers={"Last-Event-ID": cut.result()}) as again:
+                    assert next(again) == revision
 
     async with cluster:
         await trio.to_thread.run_sync(run)

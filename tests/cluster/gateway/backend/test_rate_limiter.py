@@ -80,12 +80,31 @@ def admit_viewers(limiter: RateLimiter, count: int) -> tuple[int, str]:
 @pytest.mark.parametrize("name", ["tickets_max", "connections_max", "caller_streams_max"])
 def test_a_changed_limit_applies_to_viewers_unless_viewers_max_is_set(name: str) -> None:
     """A configuration for release 0.8 keeps its effect, and the refusal names the setting."""
-    limiter = RateLimiter(GatewayLimits(**{name: 600}), has_proxy=True)
+    lowered = {"address_connections_max": 200, name: 200}
+    limiter = RateLimiter(GatewayLimits(**lowered), has_proxy=True)
     for _ in range(2):
-        assert admit_viewers(limiter, 800) == (600, name)
+        assert admit_viewers(limiter, 800) == (200, name)
     assert limiter.viewer_connections_max == (0 if name == "connections_max" else 8_192)
-    limiter = RateLimiter(GatewayLimits(viewers_max=700, **{name: 600}), has_proxy=True)
+    limiter = RateLimiter(GatewayLimits(viewers_max=700, **lowered), has_proxy=True)
     assert admit_viewers(limiter, 800) == (700, "viewers_max")
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "admitted"),
+    [
+        ("connections_max", 600, (256, "tickets_max")),
+        ("connections_max", 2_048, (8_192, "viewers_max")),
+        ("connections_max", 8_500, (8_500, "viewers_max")),
+        ("caller_streams_max", 600, (8_192, "viewers_max")),
+        ("tickets_max", 600, (600, "tickets_max")),
+    ],
+)
+def test_viewers_leave_room_for_other_callers(
+    name: str, value: int, admitted: tuple[int, str]
+) -> None:
+    """They do not fill a `connections_max` that they share, and raising it takes none away."""
+    limiter = RateLimiter(GatewayLimits(**{name: value}), has_proxy=True)
+    assert admit_viewers(limiter, 9_000) == admitted
 
 
 def test_the_defaults_allow_thousands_of_viewers_behind_a_proxy() -> None:
