@@ -39,7 +39,7 @@ SYSTEM_DATA: dict[str, tuple[Any, ...]] = {
     "hooks.job.cancelled": ("mail", 7, "send", 0),
     "hooks.job.cancelling": ("mail", 7, "send"),
     "hooks.job.moved": ("urgent", 7, "send", "mail"),
-    "hooks.job.output": ("mail", 7, 0, "write", 0, "draft", '["Dear"]', None, None),
+    "hooks.job.output": ("mail", 7, 0, "write", 0, "draft", '["Dear"]', None, None, None, [3]),
     "hooks.audit.changed": (None, "token.revoke", "ci"),
     "hooks.audit.refused": ("a", "token:ci", "keys.write:app/", 12),
     "hooks.audit.commands_ran": ("a", "backup", 12, 1),

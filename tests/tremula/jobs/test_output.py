@@ -16,7 +16,7 @@ from tremula.limits.output import OUTPUT_BATCH_BYTES_MAX, OUTPUT_BUFFER_BYTES_MA
 
 
 def event(offset: int, kind: str, data: str | None = None, epoch: int | None = None) -> OutputData:
-    return OutputData("q", 7, offset, kind, epoch, None, data, None, None)
+    return OutputData("q", 7, offset, kind, epoch, None, data, None, None, None, ())
 
 
 def test_adjacent_text_is_joined_and_a_batch_stays_until_it_is_acknowledged() -> None:
