@@ -56,7 +56,7 @@ SCENARIOS = {  # with their labels, and their targets in seconds
     "deploy": ("a worker is replaced", 1),
     "deploy-beside-slow": ("a worker is replaced, while four other keys run for 15 s", 1),
 }
-COMPARED = ("kill-leader", "kill-worker-overlap")  # Restate always repeats a lost call at once
+COMPARED = ("kill-leader", "kill-worker-overlap")  # Restate never delays the retry of a lost call
 SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 
 

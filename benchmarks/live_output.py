@@ -1,4 +1,4 @@
-"""Time a token from `output.write` in a step to its reader, with many agents at once.
+"""Time a token from `output.write` in a step to its reader, with many concurrent agents.
 
     ./dev bench live-output --agents 200 --rate 50
 

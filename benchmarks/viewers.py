@@ -132,7 +132,7 @@ def measure(system: System, count: int, deliveries: int) -> dict[str, float]:
         found[MEMORY] = (system.resident_kib() - before_kib) / count
         found[SINGLE] = statistics.mean(  # in turns, because the speed of a machine drifts
             cost_us([[key] for key in some], viewers, 1)
-            - cost_us([["nobody"]] * len(some), viewers, 0)
+            - cost_us([["unwatched"]] * len(some), viewers, 0)
             for some in batches[: SINGLE_EVENTS // BATCH]
         )
         found[IDLE] = idle_percent(HEARTBEAT_S)  # each stream sends one bookmark

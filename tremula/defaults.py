@@ -1,4 +1,4 @@
-"""The project setting `defaults`, which selects the recommended value of several options at once.
+"""The project setting `defaults`, which selects the recommended value of several options.
 
 No other code looks at its version. Each option is also an environment variable, which wins. A node
 passes the keys of `[hooks]` to its processes as those variables.

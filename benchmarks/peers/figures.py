@@ -48,13 +48,13 @@ class Figure:
             return median(ours / theirs for ours, theirs in pairs)
         return median(theirs / ours for ours, theirs in pairs)
 
-    def _judged(self) -> tuple[Target | None, float]:
+    def _target_and_value(self) -> tuple[Target | None, float]:
         if self.ratio_target and self.ratio is not None:
             return self.ratio_target, self.ratio
         return self.target, median(self.values)
 
     def fails(self) -> bool:
-        target, value = self._judged()
+        target, value = self._target_and_value()
         return target is not None and target.fails(value)
 
     def __str__(self) -> str:
@@ -63,7 +63,7 @@ class Figure:
             line += f", {self.peer} {median(self.peer_values):,.2f}"
         if self.ratio is not None:
             line += f", ratio {self.ratio:.2f}"
-        target, value = self._judged()
+        target, value = self._target_and_value()
         return f"{line}  (target {target.verdict(value)})" if target else line
 
     def summary(self) -> dict[str, Any]:

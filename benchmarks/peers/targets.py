@@ -1,4 +1,4 @@
-"""Judge a figure by its target, and by what has been published for it."""
+"""Compare a figure with its target, and with its published value."""
 
 from __future__ import annotations
 

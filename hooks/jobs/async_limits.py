@@ -44,7 +44,7 @@ def with_async_limits(
 
 
 def attempts_max(handler: HandlerDefinition) -> int:
-    """Return how many jobs of a handler may run at once on this node."""
+    """Return how many jobs of a handler may run concurrently on this node."""
     if handler.async_concurrency is None or handler.has_own_concurrency:
         return handler.concurrency
     return handler.async_concurrency

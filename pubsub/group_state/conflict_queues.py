@@ -85,8 +85,8 @@ class Member(NamedTuple):
 class ConflictQueue(NamedTuple):
     """A key has several, so that no job waits behind paused, less urgent or slow ones."""
 
-    # Of the key, or of the start of the range, which may be erased. For a tenant, a digest of the
-    # other fields and one of its name follow, so that siblings are neighbours in the indexes.
+    # A digest, because the key or the start of the range may be erased. For a tenant, digests of
+    # the other fields and of its name follow, so that siblings are neighbours in the indexes.
     key_digest: bytes
     group_id: int
     priority: int

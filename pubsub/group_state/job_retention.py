@@ -55,7 +55,7 @@ END;
 """
 TABLES_BY_GROUP: Final = ("job_trimmed_counts",)
 
-# What SQLite stores besides the data, with the indexes. `./dev bench kept-runs` measures it.
+# SQLite's overhead, including the indexes. `./dev bench kept-runs` measures it.
 _JOB_BYTES: Final = 300
 _ROW_BYTES: Final = 30
 _COPIES_OF_A_KEY: Final = 3

@@ -167,7 +167,7 @@ def is_full(
     ).get
     if jobs + more_jobs <= JOBS_MAX and size + more_bytes <= JOBS_BYTES_MAX:
         return False
-    # What the budget covers must not keep new jobs out.
+    # Finished jobs within the retention budget must not keep new jobs out.
     jobs -= job_retention.count_trimmed(connection, group_id)
     budget = job_retention.load_budget(connection)
     size -= min(budget.details_bytes, budget.bytes_max)

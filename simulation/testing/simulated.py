@@ -30,7 +30,7 @@ LIMIT_S = 600.0
 
 
 class _Default(int):
-    """A default in a signature, which can be told from the same number given by the caller."""
+    """A default in a signature, distinguishable from the same number passed by the caller."""
 
 
 _NODES_DEFAULT = _Default(3)

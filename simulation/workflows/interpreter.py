@@ -73,7 +73,7 @@ _ERRORS: Final = {
 
 
 class _PlannedBug(Exception):
-    """What a `Bug` raises."""
+    """The exception that a `Bug` raises."""
 
 
 def workflows_for(cases: Mapping[str, Case]) -> list[Any]:

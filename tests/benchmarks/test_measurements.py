@@ -65,7 +65,7 @@ def test_results_of_another_setup_are_refused(tmp_path: Path) -> None:
         Results(tmp_path / "results.json", SETUP | {"Machine": "8 cores"}).load()
 
 
-def test_all_missing_peers_are_reported_at_once(
+def test_all_missing_peers_are_reported_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So is a version that would make the comparison unfair."""

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-TIMEOUT_MS: Final = 3_000  # of a preview; the command goes on without it
+TIMEOUT_MS: Final = 3_000  # of a preview; the command continues without it
 CANCELLED_STATES: Final = ("scheduled", "ready", "held", "running")
 RETRIED_STATES: Final = ("scheduled", "dead")
 

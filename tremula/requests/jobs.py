@@ -142,7 +142,7 @@ def job_suspect(up_to_elapsed_ms: Count) -> int:
 )
 def job_worker_ended(queue: str, member: str) -> bool:
     """Remove a worker whose code has certainly ended, and return whether the queue had it. Its jobs
-    count a loss. After their first, those with the default backoff are ready at once."""
+    count a loss. After their first, those with the default backoff are ready immediately."""
 
 
 @Request(

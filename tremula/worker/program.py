@@ -17,7 +17,7 @@ class WorkerProgram(NamedTuple):
 
 
 class CodeDetails(NamedTuple):
-    """What the process that has imported the code reports to the supervisor."""
+    """The report to the supervisor from the process that has imported the code."""
 
     has_starters: bool  # a workflow has `on`
     variables: Mapping[str, str]  # the project's settings, which its modules may have set

@@ -46,7 +46,7 @@ def open_record(program: WorkerProgram, environment: Mapping[str, str]) -> Worke
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         status = directory.lstat()
-        # Whoever can write a record could have the session of a living worker ended.
+        # A user who can write a record could end the session of a running worker.
         if status.st_uid != os.geteuid() or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
             raise PermissionError(f"{directory} must be a directory that only this user can write")
         _delete_stale(directory)

@@ -131,7 +131,7 @@ class RunAttempt:
 
     @property
     def relay(self) -> Relay | None:
-        """What sends a span to the supervisor, if there is one that exports this trace."""
+        """The sender of spans to the supervisor, if one exports this trace."""
         return getattr(self._channel, "relay", None)
 
     def report_once(self) -> None:

@@ -67,7 +67,7 @@ TIMER_WARNING: Final = (
 
 
 class Next(Enum):
-    """What the worker's task does after a rule has applied."""
+    """The next action of the worker's task after a rule has applied."""
 
     DECIDE = auto()  # again, once the tasks have reacted
     WAIT = auto()  # until a task or the cluster has news

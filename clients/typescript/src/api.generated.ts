@@ -165,7 +165,7 @@ export type Objection = { operation: string; about: string | null; reason: strin
 export type Orphan = { id: Integer; queue: string; name: string; parent: Integer };
 /** The work that continues below dead runs. */
 export type Orphans = { jobs: Array<Orphan>; calls_of: Array<Integer>; more: boolean };
-/** Where the events of a job begin. */
+/** The position of a job's output in the event log. */
 export type OutputPosition = { after: Integer; ends_after: Integer };
 /** A partition of a consumer group. */
 export type Partition = { partition: Integer; owner: string | null; token: Integer; next_owner: string | null; floor: Integer };

@@ -51,7 +51,7 @@ class Leftovers:
         return set(self._states.get("dead", ()))
 
     async def read(self, ids: Sequence[int]) -> None:
-        """Add the state of some jobs. Without it, as from a node of 0.8, the command goes on."""
+        """Add the state of some jobs. If a node cannot provide it, the command continues."""
         with suppress(UnknownRequest, Overloaded, Timeout):
             for first in range(0, len(ids), JOBS_CHANGED_MAX):
                 part = ids[first : first + JOBS_CHANGED_MAX]

@@ -188,7 +188,7 @@ class StuckJobs:
 
     @cached_property
     def _worker_grants(self) -> list[Grants]:
-        """Those of each worker's owner, or nothing unless all are known and may be limited."""
+        """The grants of each worker's owner. Empty unless all are known and may be limited."""
         rows: list[Any] = self._connection.execute(
             "SELECT member, owner FROM group_members LEFT JOIN job_workers USING(group_id, member)"
             " WHERE group_id = ?",
@@ -214,7 +214,7 @@ class StuckJobs:
 
     @cached_property
     def _functions(self) -> Routes[bool]:
-        """Those of the workers, and of the nodes' handlers, which older formats do not register."""
+        """The functions of workers and of node handlers. Older formats omit the latter."""
         on_nodes = {each.policy.get("job") for each in self._handlers if not each.removed}
         return Routes((name, True) for name in sorted(filter(None, self._registered | on_nodes)))
 

@@ -1,7 +1,8 @@
 """Cancel the work that continues below a dead run.
 
-A dead run may be retried, so its children and calls go on. An *orphan* is an unfinished job whose
-parent is dead. It can be anywhere below a run, because a child may die while its parent lives.
+A dead run may be retried, so its children and calls continue. An *orphan* is an unfinished job
+whose parent is dead. It can be anywhere below a run, because a child may die while its parent
+lives.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What retention means for a run: the size of its journal, trimming it, and its ignored starts."""
+"""Retention of runs: measure and trim a run's journal, and count its ignored starts."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ REFUSAL_CACHE_S: Final = 1.0
 KNOWN_TICKETS_MAX: Final = 32_768
 """Tickets of viewers whose hash a gateway remembers after a node has accepted them."""
 KNOWN_TICKET_TIMEOUT_MS: Final = 500
-"""How long such a ticket waits to be checked again. A node also checks it with each stream."""
+"""The timeout for checking a remembered ticket again. A node also checks it with each stream."""
 _TO_VERIFY: Final = "the gateway's list of tokens to verify"
 _UNKNOWN: Final = "the token is wrong, has expired or was revoked"
 _SHARED: Final = b"shared"  # the key of the shared client

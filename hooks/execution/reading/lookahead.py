@@ -1,8 +1,8 @@
 """Let calls pass the events that a handler has not read yet (`scheduling/README.md`, "Calls").
 
 The table of calls lists those that wait. For each, the event index shows whether its key has an
-unread event. If it has none, the call joins the handler's work at once, and the reader skips it
-later. No floor or mark moves, because those never pass the reader's position.
+unread event. If it has none, the call joins the handler's work immediately, and the reader skips
+it later. No floor or mark moves, because those never pass the reader's position.
 """
 
 from collections import OrderedDict, deque

@@ -18,7 +18,7 @@ EXPIRED = "shop.expired"  # the topic of the webhook
 
 
 class Function(NamedTuple):
-    """How a release has one function. A hook has no queue."""
+    """One function's queue and name in a release. A hook has no queue."""
 
     queue: str | None
     name: str

@@ -1,4 +1,4 @@
-"""A worker continues the work of a dead one at once, if it has proof that the code has ended."""
+"""A worker immediately continues the work of a dead one, given proof that the code has ended."""
 
 import os
 import shutil
@@ -90,7 +90,7 @@ def records_in(folder: Path) -> list[Path]:
     return sorted((folder / "records").iterdir())
 
 
-def kill_at_once(worker: WorkerProcess, spared: int = 0) -> None:
+def kill_all_processes(worker: WorkerProcess, spared: int = 0) -> None:
     """Leave its keepers no time to record anything."""
     pids = [pid for pid in worker.pids() if pid != spared]
     for number in (signal.SIGSTOP, signal.SIGKILL):
@@ -152,7 +152,7 @@ def test_a_grandchild_that_outlives_its_keeper_leaves_no_proof(
     (record,) = records_in(tmp_path)
     client.submit(name, "work")
     ((_, _, grandchild),) = starts(tmp_path, 1)
-    kill_at_once(first, spared=int(grandchild))
+    kill_all_processes(first, spared=int(grandchild))
     assert ended_sessions(record) is None
     second = start()
     until_sync(lambda: client.request("queue.show", [name])["workers"] == 2)
@@ -175,7 +175,7 @@ def test_the_end_of_a_container_is_proof(
     first = start(*NAMESPACE)
     client.submit(name, "work")
     starts(tmp_path, 1)
-    kill_at_once(first)
+    kill_all_processes(first)
     start(*NAMESPACE)
     assert [kind for kind, *_ in starts(tmp_path, 2)] == ["job", "job"]
 
@@ -195,7 +195,7 @@ def test_the_end_of_a_cgroup_is_proof(
         (record,) = records_in(tmp_path)
         client.submit(name, "work")
         starts(tmp_path, 1)
-        kill_at_once(first)
+        kill_all_processes(first)
         assert ended_sessions(record) is None
     finally:
         until_sync(lambda: not (cgroup / "cgroup.procs").read_text())

@@ -13,7 +13,7 @@ Items = Annotated[str, Doc("A JSON array, in which strings are text.")]
 
 
 class OutputPosition(TypedDict):
-    """Where the events of a job begin."""
+    """The position of a job's output in the event log."""
 
     after: Annotated[int, Doc("Subscribe to the events after this revision.")]
     ends_after: Annotated[

@@ -1,4 +1,4 @@
-"""How a hook's store reads keys through the channel that has brought its attempt (ADR 0117).
+"""Read keys for a hook's store through the channel that delivered its attempt (ADR 0117).
 
 That costs far less than a request of the client. The channel reports no errors: it *declines* a
 read that it cannot serve, and the store then asks the client, which retries or raises.

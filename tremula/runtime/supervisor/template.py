@@ -189,8 +189,8 @@ class Template(trio.abc.AsyncResource):
         """Request a child, and return the two sockets, to close once the template confirms them.
 
         macOS shuts down a socket that its sender closes before it has been received. Elsewhere they
-        are closed at once, to save descriptors. So they are if the request fails, which the other
-        ends then see.
+        are closed immediately, to save descriptors. They are also closed if the request fails,
+        so that the other ends notice.
         """
         in_transit = ExitStack()
         descriptors = [in_transit.enter_context(end).fileno() for end in (keepers_end, runners_end)]

@@ -26,7 +26,7 @@ from tremula.values.typed_json.shapes import Path, Shape, item_at, schema_of, wi
 from tremula.values.zoned_json import PlainTime
 
 NUMBER: Final = "tremulanumber"  # one word, which a validator that converts names leaves alone
-# What validators raise for data that they do not expect, unlike a failure of their own.
+# The exceptions with which validators reject data. Any other is a bug in the validator.
 REJECTIONS: Final = (TypeError, ValueError, ArithmeticError, AttributeError, LookupError)
 _FALLBACK: Final = 1  # this and the next: the claims of a class to a stored name
 _OWN: Final = 2

@@ -119,7 +119,7 @@ class Shape:
 
     @cached_property
     def fallback_names(self) -> set[str]:
-        """Those that are only names in Python. Outside a model, a dataclass stores them."""
+        """The field names that exist only in Python. Outside a model, a dataclass stores them."""
         names = self.fields.keys() - self.stored_names - self.read_names
         return names if is_model(self.owner.kind) else set()
 

@@ -54,7 +54,7 @@ LOST_WORKER_DELAYS: Final = {
     "plain": (JOB_LEASE, Delay("the first backoff", DEFAULT_DELAYS_MS[0] / 1000)),
     "overlap": (Delay("its missing heartbeats", JOB_SILENCE_MS / 1000),),
 }
-"""What a running job waits for if its worker is killed or unplugged, and is not restarted."""
+"""The delays of a running job whose worker is killed or unplugged, and is not restarted."""
 OF_HOOKS: Final = ("call", "event", "timer")
 SUSPECTED_S: Final = ELECTION.seconds + SILENT_NODE_S + IDLE_POLL_INTERVAL_S
 """A lost node may have started the events of this period, which wait for SESSION, not ATTEMPT."""

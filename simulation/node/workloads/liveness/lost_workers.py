@@ -1,7 +1,7 @@
 """A job's worker is lost, while another one is idle. The job must continue within its bound.
 
 The starts and ends of attempts are recorded here, outside the cluster. Without `overlap`, no two of
-them may run at once, and a short pause may repeat nothing.
+them may run concurrently, and a short pause may repeat nothing.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class LostWorker:
         is_loss = self._fault not in ("pause", "frozen")
         may_repeat = self._function == "overlap" or (is_loss and first.ended_s <= last.started_s)
         if last is not first and not may_repeat:
-            raise Violation(f"attempts without overlap ran at once: {self._attempts}")
+            raise Violation(f"attempts without overlap ran concurrently: {self._attempts}")
         if not is_loss and last.number > 1:
             raise Violation("a worker that was only slow has cost its job an attempt")
         if shown["losses"] != is_loss:

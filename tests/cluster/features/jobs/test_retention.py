@@ -156,7 +156,7 @@ def test_the_budget_trims_the_oldest_but_nothing_that_is_promised() -> None:
 
 
 def test_a_trimmed_run_keeps_its_id_outcome_and_times() -> None:
-    """Whoever waits for its result gets an error, and never None."""
+    """A client that waits for its result gets an error, and never None."""
     cluster = Cluster()
     run = cluster.run("42", tags=["payment-7"])
     connection = cluster.driver.connection
@@ -174,7 +174,7 @@ def test_a_trimmed_run_keeps_its_id_outcome_and_times() -> None:
 
 
 def test_only_reserved_ids_stay_if_the_ids_alone_exceed_the_budget() -> None:
-    """Of the others, the oldest go first."""
+    """The other ids are deleted oldest first."""
     cluster = Cluster()
     run = cluster.run("42")
     jobs = [cluster.job() for _ in range(3)]
@@ -247,7 +247,7 @@ def test_entries_of_0_8_still_drop_the_newest(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_ignored_starts_are_counted() -> None:
-    """That of an event counts even before the run has begun."""
+    """The ignored start of an event counts even before the run has begun."""
     cluster = Cluster()
     cluster.start("42")
     cluster.start("42", headers={EVENT_HEADER: "7"})

@@ -20,7 +20,7 @@ RETRY_S: Final = 10.0  # after a refusal; meanwhile an upgrade may be confirmed
 
 
 class Heartbeats:
-    """Those of one member of a queue. The first one of a session declares its functions."""
+    """The heartbeats of one queue member. The first of a session declares its functions."""
 
     def __init__(
         self,

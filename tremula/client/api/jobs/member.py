@@ -448,7 +448,7 @@ class QueueMember(Consumer):
                 cancelling.set()
 
     def _on_taken(self, job_id: int, token: int) -> None:
-        """Give up a job with `overlap` that has gone to other workers while this one was silent."""
+        """Abandon a job with `overlap` that has gone to other workers while this one was silent."""
         for delivery in list(self.in_flight):
             if (delivery.revision, delivery.token) == (job_id, token):
                 self.on_taken(delivery)

@@ -14,14 +14,14 @@ from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import GIVEN_BACK_MAX
 
-PAUSE_S: Final = 0.25  # in its fetching, so that it does not lease them again at once
+PAUSE_S: Final = 0.25  # the member stops fetching, so that it does not lease them again
 ROUND_S: Final = 1.0  # it pauses at most once in this time, because it has jobs of its own
 DELAY_MS_PER_JOB: Final = 10  # the more there are, the longer they must stay out of the way
 WARNING_INTERVAL_S: Final = 60.0
 
 
 class UnreadableJobs:
-    """Those of one member of a queue."""
+    """The jobs that one queue member cannot read."""
 
     def __init__(self, requesting: Requesting, queue: str, member: str) -> None:
         self.pause_until = -inf

@@ -32,7 +32,7 @@ class AsyncLimit(NamedTuple):
 
 
 def is_explicit(environment: Mapping[str, str]) -> bool:
-    """Return whether `async_concurrency` is set by itself, and not only by `defaults`."""
+    """Return whether `async_concurrency` is set explicitly, and not only by `defaults`."""
     return bool(environment.get(variable_of(OPTION)))
 
 
