@@ -1,6 +1,7 @@
 """The files in configs/deploy agree with the code and with each other, and pass their own tools.
 
-The tests that need those tools are skipped if a tool is not on the PATH.
+The tests that need those tools are skipped if a tool is missing. Kubernetes and etcd come from
+`./dev programs`, and the others from the PATH.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from cluster.core.config.bounds import NodeLimits
 from cluster.core.config.gateway import settings_of
 from cluster.core.node.shutdown import seconds_max
 from tests.harness.cli_node import run
+from tests.harness.etcd.programs import program
 from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
 from tests.harness.waiting import until_sync
@@ -45,8 +47,8 @@ POD = STATEFUL_SET["template"]["spec"]
 (CONTAINER,) = POD["containers"]
 
 
-def needs(*tools: str) -> pytest.MarkDecorator:
-    return pytest.mark.skipif(not all(map(shutil.which, tools)), reason=f"needs {', '.join(tools)}")
+def needs(tool: str) -> pytest.MarkDecorator:
+    return pytest.mark.skipif(not shutil.which(tool), reason=f"needs {tool}")
 
 
 def output_of(*command: Any) -> str:
@@ -151,28 +153,29 @@ def test_compose_accepts_the_file() -> None:
 
 
 @pytest.mark.full
-@needs("etcd", "kube-apiserver", "kubectl")
 def test_kubernetes_accepts_the_manifests_as_restricted(tmp_path: Path) -> None:
     """An API server on loopback validates them, and warns if a pod violates that standard."""
     client, peer, api = (f"127.0.0.1:{port}" for port in free_port_numbers(3))
     token = os.urandom(16).hex()
     (tmp_path / "tokens").write_text(f"{token},admin,admin,system:masters\n")
     run("certs", "init", str(tmp_path))  # for a key that signs service accounts
-    servers = [
-        f"etcd --listen-client-urls=http://{client} --advertise-client-urls=http://{client}"
-        f" --listen-peer-urls=http://{peer}",
-        f"kube-apiserver --etcd-servers=http://{client} --secure-port={api.partition(':')[2]}"
+    servers = {
+        program("etcd", "etcd"): f"--listen-client-urls=http://{client}"
+        f" --advertise-client-urls=http://{client} --listen-peer-urls=http://{peer}",
+        program("kubernetes", "kube-apiserver"): f"--etcd-servers=http://{client}"
+        f" --secure-port={api.partition(':')[2]}"
         " --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none"
         " --cert-dir=. --token-auth-file=tokens --service-account-issuer=https://localhost"
         " --service-account-key-file=ca.crt --service-account-signing-key-file=ca.key",
-    ]
+    }
     kubectl = [
-        "kubectl", f"--server=https://{api}", f"--token={token}", f"--kubeconfig={os.devnull}",
+        program("kubernetes", "kubectl"),
+        f"--server=https://{api}", f"--token={token}", f"--kubeconfig={os.devnull}",
         f"--certificate-authority={tmp_path}/apiserver.crt", f"--cache-dir={tmp_path}/cache",
     ]  # fmt: skip
     with ExitStack() as stack:
-        for command in servers:
-            server = stack.enter_context(subprocess.Popen(command.split(), cwd=tmp_path))
+        for path, flags in servers.items():
+            server = stack.enter_context(subprocess.Popen([path, *flags.split()], cwd=tmp_path))
             stack.callback(server.kill)
         label = ["label", "namespace", "default", "pod-security.kubernetes.io/warn=restricted"]
         until_sync(lambda: subprocess.run([*kubectl, *label], check=False).returncode == 0)
