@@ -26,6 +26,7 @@ from tests.cluster.core.access.tenants import (
     two_tenants,
 )
 from tests.cluster.served_node import ERROR
+from tests.harness.waiting import until
 from tremula.errors import NodeFault
 from tremula.requests import REQUESTS, Kind, Request
 
@@ -148,6 +149,16 @@ async def test_a_narrow_token_reaches_nothing_outside_its_grants(seed: int, tmp_
     assert len(refused) < len(narrow) / 3, f"the generator gets too few requests through: {refused}"
 
 
+async def add_failing_webhook(tenants: Tenants) -> None:
+    """Give the shop a webhook with a dead letter. The generator may create one late, or never."""
+    definition = {"url": tenants.shop_url, "pattern": "shop.hook", "retry_count": 0}
+    await tenants.admin.do(
+        "webhook.create", {**definition, "owner": "shop"}, {"name": "ep_shop--a"}
+    )
+    await tenants.admin.do("publish", "shop.hook", None, b"own")
+    await until(lambda: tenants.dead_letters("hook.ep_shop--a"))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[::2])
 async def test_an_owner_reaches_only_its_own_webhooks(seed: int, tmp_path: Path) -> None:
@@ -164,6 +175,7 @@ async def test_an_owner_reaches_only_its_own_webhooks(seed: int, tmp_path: Path)
         "SELECT * FROM group_sessions NATURAL JOIN group_members WHERE member LIKE '%-m'",
     )
     async with two_tenants(tmp_path) as tenants:
+        await add_failing_webhook(tenants)
         before = [*map(tenants.rows, others)]
         run = Run(tenants, Random(seed), {await tenants.caller(*each): each for each in tokens})
         await run.play([row for row in own if row.name != "webhook.delete"] * 3 * ROUNDS)
@@ -172,7 +184,8 @@ async def test_an_owner_reaches_only_its_own_webhooks(seed: int, tmp_path: Path)
     assert not run.violations, pformat(run.violations, compact=True, width=200)
     assert not tenants.has_leaked_to_webhook()
     expected = {row.name for row in own}
-    assert len(expected - run.accepted) < len(expected) / 3
+    refused = expected - run.accepted
+    assert len(refused) < len(own) / 3, f"the generator gets too few requests through: {refused}"
     unexpected = {REQUESTS[name].permission for name in run.accepted - expected}
     # A member that is in no group needs no grant. `others` covers those in a group.
     without_grant = {"", "member()", "members()"}
