@@ -20,10 +20,11 @@ import typer
 from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
+from tests.harness.growing_files import complete_lines
 from tests.harness.job_workers import Relay, open_relay
 from tests.harness.processes import RealCluster
 from tests.harness.programs import harmful_jobs
-from tests.harness.waiting import TIMEOUT_S, until
+from tests.harness.waiting import until
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tremula import TrioClient, submit
 from tremula.runtime.processes.resources import resident_bytes
@@ -32,11 +33,11 @@ HARMS: Final = ("hang", "spin", "segfault", "leak", "fork", "flood")
 FATAL: Final = {"hang": "no end", "spin": "no end", "fork": "no end", "segfault": "SIGSEGV"}
 JOBS_PER_ROUND: Final = 2_500
 KEYS: Final = 100
-PROBE_JOBS: Final = 16  # more than both workers run at a time
+CONCURRENCY: Final = 4
 LEASE_S: Final = 3
 MAX_MEMORY: Final = 60 * 1024 * 1024
 MEMORY_BOUND: Final = MAX_MEMORY + 2 * harmful_jobs.LEAK_BYTES  # async jobs may leak together
-FLAGS: Final = ("--concurrency=4", "--grace=200ms", f"--max-memory={MAX_MEMORY}")
+FLAGS: Final = (f"--concurrency={CONCURRENCY}", "--grace=200ms", f"--max-memory={MAX_MEMORY}")
 
 
 class _Run:
@@ -91,17 +92,20 @@ class _Run:
         self.rounds += 1
 
     async def _until_both_take_jobs(self) -> None:
-        idle = self.workers[-2:]
+        """Fill all slots with jobs that wait. One worker could prefetch all quick ones."""
+        folder = self._cluster.folder
+        effects = [submit(harmful_jobs.act, "wait") for _ in range(2 * CONCURRENCY)]
+        ids = [each.id for each in await self._client.submit_many(effects)]
+        self.harms.update(dict.fromkeys(ids, ""))
 
-        async def probe() -> bool:
-            effects = [submit(harmful_jobs.act, "") for _ in range(PROBE_JOBS)]
-            handles = await self._client.submit_many(effects)
-            self.harms.update((each.id, "") for each in handles)
-            pids = {await each.wait(timeout=f"{TIMEOUT_S:.0f}s") for each in handles}
-            idle[:] = [worker for worker in idle if pids.isdisjoint(worker.pids())]
-            return not idle
+        def have_all_begun() -> bool:
+            return set(map(int, complete_lines(folder / "begun"))).issuperset(ids)
 
-        await until(probe, "both workers take jobs again")
+        await until(have_all_begun, "both workers take jobs again")
+        release = trio.Path(folder / "go")
+        await release.touch()
+        await self._until_finished(len(self.harms))
+        await release.unlink()
 
     async def _submit(self, count: int) -> None:
         numbers = range(len(self.harms), len(self.harms) + count)
