@@ -14,6 +14,7 @@ from starlette.routing import Route as PathRoute
 from starlette.routing import WebSocketRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
+from uvicorn.protocols.utils import ClientDisconnected
 
 from cluster.gateway.backend.nodes import Nodes
 from cluster.gateway.backend.service import Service
@@ -94,6 +95,8 @@ class _Application(Starlette):
                 await self.router(scope, receive, send_and_note)
             except HTTPException as error:
                 await _routing_error(scope, error)(scope, receive, send)
+            except (ClientDisconnect, ClientDisconnected):
+                pass  # the client has left during its body, a wait or a WebSocket handshake
             except asyncio.CancelledError:
                 if not is_started and scope["type"] == "http":  # the server would respond with 500
                     lost = ConnectionLost("the gateway has stopped")
@@ -128,8 +131,6 @@ class _Endpoint:
                 await response(scope, receive, send)
         except TremulaError as error:  # nothing was sent yet: a stream reports its own errors
             await problems.error_response(error)(scope, receive, send)
-        except ClientDisconnect:
-            pass  # the client disconnected while sending its body
 
 
 async def _respond(route: Route, validator: RouteValidator, call: RouteCall) -> Response:

@@ -148,8 +148,8 @@ class _CoalescingTransport:
         self._transport.write_eof()
 
     def _flush(self) -> None:
-        if self._first:
-            data, self._first = self._first, b""
+        data, self._first = self._first, b""
+        if data and not self.is_closing():  # uvloop raises once the connection is lost
             self._transport.write(data)
 
 

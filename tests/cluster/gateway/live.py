@@ -22,6 +22,10 @@ from tremula.client.blocking import Client, open_client
 from tremula.requests import REQUESTS, Kind
 
 INCOMING: Final = "/hooks/in"
+WEBSOCKET: Final = (
+    "Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13",
+    "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
+)  # fmt: skip
 _SECRET: Final = b"s3cret"
 _CONFIGURATION: Final = f"""
 [gateway]

@@ -11,13 +11,17 @@ import pytest
 
 from cluster.gateway.routes.table import ROUTES
 from tests.cluster.gateway.examples import parse_example
-from tests.cluster.gateway.live import INCOMING, LiveGateway, chunked, head, request, signature
+from tests.cluster.gateway.live import (
+    INCOMING,
+    WEBSOCKET,
+    LiveGateway,
+    chunked,
+    head,
+    request,
+    signature,
+)
 
 H2C = ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABk")
-WEBSOCKET = (
-    "Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13",
-    "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
-)  # fmt: skip
 OFFERS = (H2C, WEBSOCKET, ("Connection: close, upgrade", "Upgrade: TLS/1.3, h2c"))
 NUMBERS = count()
 Encode = Callable[..., bytes]
