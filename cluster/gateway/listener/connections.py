@@ -96,7 +96,7 @@ class ConnectionSlots:
                 del self._by_address[address]
 
     def _is_proxy(self, address: str) -> bool:
-        if not self._proxies:
+        if not self._proxies or not address:  # a connection that was reset has no address
             return False
         ip = ip_address(address)
         return any(ip in network for network in self._proxies)
