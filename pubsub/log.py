@@ -187,6 +187,26 @@ def columns(
     return Columns(revisions, topics, keys, metas, *last)
 
 
+def find_malformed(connection: apsw.Connection) -> int | None:
+    """Decode the whole log, and return the first revision of a batch that is not valid."""
+    for batch in batches(connection, 0):
+        try:
+            stored = msgpack.unpackb(batch.blob, use_list=False, strict_map_key=False)
+        except (msgpack.UnpackException, TypeError, ValueError):
+            return batch.first_revision
+        is_complete = isinstance(stored, tuple) and len(stored) == batch.count
+        if not is_complete or not all(map(_is_event_or_nil, stored)):
+            return batch.first_revision
+    return None
+
+
+def _is_event_or_nil(stored: object) -> bool:
+    match stored:
+        case None | (int() | str(), str() | None, _, tuple() | None):
+            return True
+    return False
+
+
 def newest(
     connection: apsw.Connection, events_max: int, bytes_max: int
 ) -> list[tuple[Event, str | None]]:

@@ -262,3 +262,25 @@ def test_readers_share_a_stored_batch_until_it_is_rewritten() -> None:
     for first in (1, 2, 151, 200, 201):
         assert read(first) == log.read(connection, first, 100, MANY)
     assert revisions(read(197)) == [198, 200]
+
+
+@pytest.mark.parametrize(
+    "blob",
+    [
+        b"\x91" + pack(9)[:-1] + b"\xc1",  # not msgpack
+        b"\x91" + pack(9)[:-1] + b"\x07",  # a number in place of the metadata
+        b"\x91" + pack(9)[:-1] + b"\x93",  # metadata that ends too early
+        b"\x91" + pack(9) + b"\x00",
+        b"\x92" + pack(9) * 2,
+        b"\x91\x07",
+        b"\x07",
+    ],
+)
+def test_a_malformed_batch_is_found(blob: bytes) -> None:
+    """The gaps that retention leaves are valid."""
+    connection, _ = make_log([[1, 2], [3]])
+    first = next(log.batches(connection, 1))
+    log.remove_events(connection, first, list(log.event_locations(first))[1:])
+    assert log.find_malformed(connection) is None
+    log.append(connection, log.Batch(4, 1, 3, 30, blob))
+    assert log.find_malformed(connection) == 4

@@ -394,6 +394,18 @@ def verify_structure(connection: apsw.Connection, *, with_indexes: bool = True) 
         raise CorruptState(connection.filename, " ".join(str(problem).split()))
 
 
+def verify_events(connection: apsw.Connection) -> None:
+    """Check that every stored event can be decoded. Raises CorruptState.
+
+    After a lost write, a large row can end in an old page, which passes all of SQLite's checks.
+    """
+    with translate_errors(connection.filename):
+        revision = log.find_malformed(connection)
+    if revision is not None:
+        detail = f"the events from revision {revision} are malformed"
+        raise CorruptState(connection.filename, detail)
+
+
 def verify_pages(connection: apsw.Connection, on_page: Callable[[], None] = lambda: None) -> int:
     """Verify the checksum of each page in the file, and return the number of pages.
 

@@ -117,6 +117,7 @@ class Repair:
             if path.exists():
                 with state.connected(path) as connection:
                     state.verify(connection)
+                    state.verify_events(connection)
         except CorruptState as damage:
             return damage
         except (StorageFailed, OSError, apsw.Error):

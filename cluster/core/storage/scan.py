@@ -1,9 +1,9 @@
 """`cluster node verify`: check all data of a stopped node, or of a copy of its directory.
 
-It checks the pages of `state.db` against their checksums, tables against their indexes, and the
-entries of `raft.db` against their chain. A running node checks its own state
-(cluster/core/node/doctor.py). No other process may open its Raft log, which it reads in full at
-every start.
+It checks the pages of `state.db` against their checksums, tables against their indexes, the
+encoding of events, and the entries of `raft.db` against their chain. A running node checks its own
+state (cluster/core/node/doctor.py). No other process may open its Raft log, which it reads in full
+at every start.
 """
 
 import fcntl
@@ -42,7 +42,9 @@ def _scan(directory: Path) -> tuple[str, list[str]]:
             raise CorruptState(str(directory / STATE), "it is missing")
         with state.connected(directory / STATE) as connection:
             state.refuse_unsupported(connection)
-            intact.append(f"{state.verify(connection)} pages of {STATE}")
+            pages = state.verify(connection)
+            state.verify_events(connection)
+            intact.append(f"{pages} pages of {STATE}")
     except (CorruptState, UnsupportedState, StorageFailed, OSError, apsw.Error) as error:
         problems.append(str(error))
     try:
