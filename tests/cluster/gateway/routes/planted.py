@@ -10,12 +10,17 @@ from cluster.gateway.backend.subscriptions import GatewaySubscription
 from cluster.gateway.routes import streams
 
 PLANTED_BUGS = ("skips one on resume", "tells the place before the event")
-subscribe, take_events = GatewaySubscription.__init__, streams._take_events
+take_events = streams._take_events
 
 
-def skip_on_resume(self: Any, caller: Any, selection: Any, after: int | None, *more: Any) -> None:
-    """Skip one event when a reader resumes."""
-    subscribe(self, caller, selection, None if after is None else after + 1, *more)
+async def skip_on_resume(events: GatewaySubscription, *more: Any) -> list[streams.Message]:
+    """Drop the event after a reader's position.
+
+    Starting one revision later would be refused whenever the reader is at the end of the log.
+    """
+    batch = await take_events(events, *more)
+    skipped = None if events.after is None else events.after + 1
+    return [(kind, revision, line) for kind, revision, line in batch if revision != skipped]
 
 
 async def send_bookmark_early(events: GatewaySubscription, *more: Any) -> list[streams.Message]:
@@ -26,7 +31,7 @@ async def send_bookmark_early(events: GatewaySubscription, *more: Any) -> list[s
 
 if __name__ == "__main__":
     if sys.argv.pop(1) == PLANTED_BUGS[0]:
-        GatewaySubscription.__init__ = skip_on_resume
+        streams._take_events = skip_on_resume
     else:
         streams._take_events = send_bookmark_early
     main()

@@ -62,8 +62,8 @@ class Reader:
             headers["Accept"] = "application/x-ndjson"
         connection.request("GET", f"{PREFIX}/events/stream?pattern={self._pattern}", None, headers)
         sock, response = connection.sock, connection.getresponse()
-        assert response.status == 200, response.read()
         try:
+            assert response.status == 200, response.read()
             parsed = _parse_sse if self._kind == "sse" else _parse_ndjson
             with suppress(ConnectionError):
                 yield from parsed(_split_lines(iter(partial(response.read1, 1 << 20), b"")))
