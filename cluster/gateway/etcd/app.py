@@ -41,7 +41,7 @@ from cluster.gateway.etcd.http2 import Stream
 from cluster.gateway.etcd.methods import METHODS, Method
 from cluster.gateway.etcd.unsupported import unsupported
 from cluster.gateway.listener.serving import hosting_clients
-from cluster.gateway.protocol.headers import end_at_eof
+from cluster.gateway.protocol.headers import ENDS_AT_EOF
 from tremula.errors import TremulaError, Unauthorized
 
 PEER: Final = "peer"
@@ -113,7 +113,7 @@ class Application:
             return await self._serve_page(verb, path, scope["query_string"], send)
         method = _JSON_METHODS.get(path)
         if method is not None and method.is_stream:
-            end_at_eof(scope)
+            scope[ENDS_AT_EOF] = True
         call = EtcdCall(self._service, self._view, scope["state"][PEER])
         exchange = JsonExchange(call, partial(_receive_data, receive), send)
         try:

@@ -27,13 +27,7 @@ from uvicorn.protocols.http.httptools_impl import (
 )
 
 from cluster.core.config.gateway_limits import GatewayLimits
-from cluster.gateway.protocol.headers import (
-    BODY_HEADERS,
-    CLOSE_AFTER_EOF,
-    COMPLETE,
-    ENDS_AT_EOF,
-    TRAILERS,
-)
+from cluster.gateway.protocol.headers import BODY_HEADERS, COMPLETE, ENDS_AT_EOF, TRAILERS
 from cluster.gateway.protocol.problems import problem
 from cluster.gateway.requests.route_call import STREAM_PATH
 
@@ -97,7 +91,6 @@ class FramedProtocol(HttpToolsProtocol):
         scope: Any = self._running.scope if self._running else {}
         if self.scheme != "http" or scope.get("path") == STREAM_PATH or ENDS_AT_EOF in scope:
             return False
-        scope[CLOSE_AFTER_EOF] = self.transport.close
         if self._is_in_head() or self._is_in_body():
             self._refuse(HTTPStatus.BAD_REQUEST, "the connection ended inside the request")
         self._finish(b"")

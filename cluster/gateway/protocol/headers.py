@@ -15,8 +15,6 @@ COMPLETE: Final = "tremula.complete"
 """The scope key that marks a request whose body has arrived completely."""
 ENDS_AT_EOF: Final = "tremula.ends_at_eof"
 """Set in the scope by a request that must not keep waiting for a client that may be gone."""
-CLOSE_AFTER_EOF: Final = "tremula.close_after_eof"
-"""Set in the scope once the client has closed its half: a function that closes the connection."""
 TRAILERS: Final = "tremula.trailers"
 """The scope key for the trailers of a chunked body."""
 BODY_HEADERS: Final = frozenset((b"content-length", b"transfer-encoding"))
@@ -26,13 +24,6 @@ _SINGLE_VALUED: Final = frozenset((
     b"last-event-id", b"origin", b"tremula-break-glass",
 ))  # fmt: skip
 _ESCAPES: Final = str.maketrans({"%": "%25", "/": "%2F", "\n": "%0A"})
-
-
-def end_at_eof(scope: Scope) -> None:
-    """Treat the end of the client's input as a disconnect, even if it has arrived already."""
-    scope[ENDS_AT_EOF] = True
-    if (close := scope.get(CLOSE_AFTER_EOF)) is not None:
-        close()
 
 
 def headers_of(scope: Scope) -> dict[bytes, bytes]:

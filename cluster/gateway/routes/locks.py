@@ -13,7 +13,7 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 
 from cluster.gateway.protocol.bodies import bytes_of, text_of
-from cluster.gateway.protocol.headers import ENDS_AT_EOF, end_at_eof
+from cluster.gateway.protocol.headers import ENDS_AT_EOF
 from cluster.gateway.requests.route_call import RouteCall, json_response
 from tremula.client.api.locks import Contender, LockOptions
 from tremula.client.effects import lease_id
@@ -51,7 +51,7 @@ async def acquire(call: RouteCall) -> Response:
 
 async def _wait(call: RouteCall, lock: AsyncioLock) -> AsyncioHeldLock:
     """Acquire a lock, but leave its queue if the caller disconnects or the gateway stops."""
-    end_at_eof(call.request.scope)
+    call.request.scope[ENDS_AT_EOF] = True
     acquiring = asyncio.ensure_future(lock.acquire())
     disconnect = asyncio.ensure_future(call.request.receive())
     closing = asyncio.ensure_future(call.service.closing.wait())

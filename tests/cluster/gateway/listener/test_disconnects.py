@@ -99,20 +99,15 @@ def test_a_full_gateway_refuses_a_connection_that_was_reset(gateway: Gateway) ->
 
 
 @pytest.mark.slow
-def test_a_client_that_has_left_does_not_wait_for_a_lock(gateway: Gateway) -> None:
-    """It leaves before its wait begins, while the gateway verifies its token."""
-    api, admin = gateway.api, {"roles": ["admin"]}
-    holder = "Bearer " + api("POST", "/tokens", admin | {"name": "holder"}).json["token"]
-    waiter = api("POST", "/tokens", admin | {"name": "waiter"}, Authorization=holder).json["token"]
-    held = api("POST", "/locks/a", {"ttl": "1h"}, Authorization=holder).json
+def test_a_client_that_closed_its_half_before_the_wait_gets_the_lock(gateway: Gateway) -> None:
+    """Its input ends while the gateway verifies its token, and it still reads the response."""
+    token = gateway.api("POST", "/tokens", {"name": "cron", "roles": ["admin"]}).json["token"]
     body = b'{"ttl": "1h", "wait": 60}'
-    with gateway.connect() as sock:
+    with gateway.connect() as sock, sock.makefile("rb") as response:
         with gateway.paused():
-            sock.sendall(request("POST", "/locks/a", body, f"Authorization: Bearer {waiter}"))
+            sock.sendall(request("POST", "/locks/a", body, f"Authorization: Bearer {token}"))
             sock.shutdown(socket.SHUT_WR)
-        assert sock.recv(1) == b""
-    api("DELETE", f"/locks/a?lease={held['lease']}", Authorization=holder)
-    assert api("POST", "/locks/a", {"wait": 30}, Authorization=holder).status == 200
+        assert response.readline() == b"HTTP/1.1 200 OK\r\n"
 
 
 def test_data_for_a_lost_connection_is_discarded() -> None:
