@@ -54,8 +54,19 @@ _first_revision: Final = attrgetter("first_revision")
 _size_of: Final = attrgetter("size_bytes")
 _NIL: Final = b"\xc0"
 _TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) + 5  # packed size
+_DECODING_ERRORS: Final = (msgpack.UnpackException, LookupError, TypeError, ValueError)
 
 T = TypeVar("T")
+
+
+class MalformedBatch(Exception):
+    """A stored batch cannot be decoded.
+
+    After a lost write, a large row can end in an old page, which passes all of SQLite's checks.
+    """
+
+    def __init__(self, first_revision: int) -> None:
+        super().__init__(f"the events from revision {first_revision} are malformed")
 
 
 class Compacted(NamedTuple):
@@ -100,9 +111,12 @@ class Batch:
             if len(self._events) < self.count:  # retention left gaps
                 skip = bisect_left(self._events, from_revision, key=_revision_of)
             return self._events[skip : skip + events_max]
-        return decode(
-            self.blob, self.first_revision, self.log_index, self.wall_ms, skip, events_max
-        )
+        try:
+            return decode(
+                self.blob, self.first_revision, self.log_index, self.wall_ms, skip, events_max
+            )
+        except _DECODING_ERRORS as error:
+            raise MalformedBatch(self.first_revision) from error
 
     def cache_decoded(self) -> "Batch":
         """Cache the decoded events, for a batch that has many readers. Return the batch."""
@@ -166,9 +180,9 @@ def columns(
         skip = max(0, from_revision - first)
         if skip >= count:
             continue
-        stored = msgpack.unpackb(blob, use_list=False, strict_map_key=False)
+        stored = _unpack(first, count, blob)
         events_left = events_max - len(events)
-        part = stored[skip : skip + events_left]
+        part: Sequence[Any] = stored[skip : skip + events_left]
         if None in part:  # retention left gaps: fill the space with later events
             present = [n for n in range(skip, count) if stored[n] is not None][:events_left]
             revisions += [first + n for n in present]
@@ -187,24 +201,23 @@ def columns(
     return Columns(revisions, topics, keys, metas, *last)
 
 
-def find_malformed(connection: apsw.Connection) -> int | None:
-    """Decode the whole log, and return the first revision of a batch that is not valid."""
+def verify(connection: apsw.Connection) -> None:
+    """Unpack the whole log. Raises MalformedBatch."""
     for batch in batches(connection, 0):
-        try:
-            stored = msgpack.unpackb(batch.blob, use_list=False, strict_map_key=False)
-        except (msgpack.UnpackException, TypeError, ValueError):
-            return batch.first_revision
-        is_complete = isinstance(stored, tuple) and len(stored) == batch.count
-        if not is_complete or not all(map(_is_event_or_nil, stored)):
-            return batch.first_revision
-    return None
+        _unpack(batch.first_revision, batch.count, batch.blob)
 
 
-def _is_event_or_nil(stored: object) -> bool:
+def _unpack(first_revision: int, count: int, blob: bytes) -> tuple[Any, ...]:
+    """Return the stored fields of each event, or None for one that retention removed."""
+    try:
+        stored = msgpack.unpackb(blob, use_list=False, strict_map_key=False)
+    except _DECODING_ERRORS as error:
+        raise MalformedBatch(first_revision) from error
+    # Other bytes within the array rarely leave it valid, but its last byte can be any number.
     match stored:
-        case None | (int() | str(), str() | None, _, tuple() | None):
-            return True
-    return False
+        case (*_, None | (int() | str(), str() | None, _, tuple() | None)) if len(stored) == count:
+            return tuple(stored)
+    raise MalformedBatch(first_revision)
 
 
 def newest(
@@ -214,7 +227,7 @@ def newest(
     found: list[tuple[Event, str | None]] = []
     for row in connection.execute("SELECT * FROM event_batches ORDER BY first_revision DESC"):
         batch = Batch(*row)
-        stored = msgpack.unpackb(batch.blob, use_list=False, strict_map_key=False)
+        stored = _unpack(batch.first_revision, batch.count, batch.blob)
         for event in reversed(batch.events(batch.first_revision, batch.count)):
             found.append((event, sources.in_meta(stored[event.ordinal][-1])))
         bytes_max -= len(batch.blob)
@@ -344,16 +357,19 @@ def event_locations(batch: Batch) -> list[EventLocation]:
     blob = batch.blob
     unpacker = msgpack.Unpacker(max_buffer_size=len(blob))
     unpacker.feed(blob)
-    count = unpacker.read_array_header()
     skip, tell = unpacker.skip, unpacker.tell
     found: list[EventLocation] = []
-    start = tell()
-    for revision in range(batch.first_revision, batch.first_revision + count):
-        skip()
-        end = tell()
-        if blob[start] != _NIL[0]:
-            found.append(EventLocation(revision, _topic_of(blob, start), start, end))
-        start = end
+    try:
+        count = unpacker.read_array_header()
+        start = tell()
+        for revision in range(batch.first_revision, batch.first_revision + count):
+            skip()
+            end = tell()
+            if blob[start] != _NIL[0]:
+                found.append(EventLocation(revision, _topic_of(blob, start), start, end))
+            start = end
+    except _DECODING_ERRORS as error:
+        raise MalformedBatch(batch.first_revision) from error
     return found
 
 

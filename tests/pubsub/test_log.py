@@ -281,6 +281,17 @@ def test_a_malformed_batch_is_found(blob: bytes) -> None:
     connection, _ = make_log([[1, 2], [3]])
     first = next(log.batches(connection, 1))
     log.remove_events(connection, first, list(log.event_locations(first))[1:])
-    assert log.find_malformed(connection) is None
+    log.verify(connection)
     log.append(connection, log.Batch(4, 1, 3, 30, blob))
-    assert log.find_malformed(connection) == 4
+    with pytest.raises(log.MalformedBatch, match="from revision 4 "):
+        log.verify(connection)
+    with pytest.raises(log.MalformedBatch, match="from revision 4 "):
+        log.columns(connection, 1, 10, MANY)
+
+
+def test_readers_and_retention_name_a_malformed_batch() -> None:
+    batch = log.Batch(4, 1, 3, 30, b"\x91" + pack(9)[:-1] + b"\xc1")
+    with pytest.raises(log.MalformedBatch, match="from revision 4 "):
+        batch.events(4, 1)
+    with pytest.raises(log.MalformedBatch, match="from revision 4 "):
+        log.event_locations(batch)

@@ -395,15 +395,12 @@ def verify_structure(connection: apsw.Connection, *, with_indexes: bool = True) 
 
 
 def verify_events(connection: apsw.Connection) -> None:
-    """Check that every stored event can be decoded. Raises CorruptState.
-
-    After a lost write, a large row can end in an old page, which passes all of SQLite's checks.
-    """
-    with translate_errors(connection.filename):
-        revision = log.find_malformed(connection)
-    if revision is not None:
-        detail = f"the events from revision {revision} are malformed"
-        raise CorruptState(connection.filename, detail)
+    """Check that every stored event can be decoded. Raises CorruptState."""
+    try:
+        with translate_errors(connection.filename):
+            log.verify(connection)
+    except log.MalformedBatch as error:
+        raise CorruptState(connection.filename, str(error)) from error
 
 
 def verify_pages(connection: apsw.Connection, on_page: Callable[[], None] = lambda: None) -> int:

@@ -109,6 +109,8 @@ async def scan(node: Node, principal: str) -> dict[str, Any]:
                 node.scan_progress = "verifying pages and indexes"
                 with translate_errors(path):
                     pages = await read_in_thread(node, lambda reader: state.verify(reader, check))
+                    if not verdict.has_agreeing_peer:
+                        await read_in_thread(node, state.verify_events)
             except CorruptState as damage:
                 node.comparisons.report_damage(damage)
                 return {

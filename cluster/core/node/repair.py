@@ -36,6 +36,7 @@ from cluster.core.storage.disk_space import DiskSpace
 from cluster.core.storage.snapshot_files import FileSink
 from cluster.core.system.findings import Finding, format_seconds
 from cluster.core.system.logs import NodeLog
+from pubsub.log import MalformedBatch
 from tremula.runtime.tasks.callables import errors_in
 
 LOG_WAITING_EVERY_S: Final = 30.0
@@ -100,8 +101,8 @@ class Repair:
         if self.damage is not None:
             return None  # the state was not open
         damage = corruption.find_damage(error, self._directory.state_path)
-        if damage is None and any(isinstance(each, SYMPTOMS) for each in errors_in(error)):
-            damage = self._verify()
+        if damage is None:
+            damage = self._find_cause(error)
         if damage is None or not self._peering.knows_other_nodes:
             return damage
         try:
@@ -111,13 +112,24 @@ class Repair:
         self._log.error("the state is damaged: stopped serving", damage=damage.detail)
         return RepairDue(damage.path, damage.detail)
 
-    def _verify(self) -> CorruptState | None:
+    def _find_cause(self, error: Exception) -> CorruptState | None:
+        """Return the damage that explains an unexpected error.
+
+        A malformed event explains only the failure to read it. All nodes may have it, and then
+        none could be repaired.
+        """
         path = self._directory.state_path
+        for each in errors_in(error):
+            if isinstance(each, MalformedBatch):
+                return CorruptState(str(path), str(each))
+        symptoms = [each for each in errors_in(error) if isinstance(each, SYMPTOMS)]
+        if not symptoms:
+            return None
+        self._log.warning("checking the state after an unexpected error", error=repr(symptoms[0]))
         try:
             if path.exists():
                 with state.connected(path) as connection:
                     state.verify(connection)
-                    state.verify_events(connection)
         except CorruptState as damage:
             return damage
         except (StorageFailed, OSError, apsw.Error):

@@ -41,6 +41,11 @@ class ComparisonVerdict(NamedTuple):
     is_outvoted: bool = False  # a quorum of voters agrees on another
 
     @property
+    def has_agreeing_peer(self) -> bool:
+        """Whether another member has the same rows."""
+        return len(self.agreeing) > 1
+
+    @property
     def is_disputed(self) -> bool:
         """Whether the node's state may be the wrong one."""
         return bool(self.differing) and not self.is_confirmed

@@ -21,7 +21,7 @@ INCOMING_SYNC_BYTES = 8 << 20
 
 
 def open_verified(path: Path, verdict: ComparisonVerdict, on_step: Callable[[], None]) -> Snapshot:
-    """Check what the hash of a copy does not cover. If a peer agreed, it covers the indexes."""
+    """Check what the hash of a copy does not cover. If a peer agreed, it covers all rows."""
 
     def is_interrupted() -> bool:
         on_step()
@@ -29,7 +29,9 @@ def open_verified(path: Path, verdict: ComparisonVerdict, on_step: Callable[[], 
 
     with state.connected(path) as copy:
         copy.set_progress_handler(is_interrupted, 20_000)
-        state.verify_structure(copy, with_indexes=len(verdict.agreeing) < 2)
+        state.verify_structure(copy, with_indexes=not verdict.has_agreeing_peer)
+        if not verdict.has_agreeing_peer:
+            state.verify_events(copy)
     return Snapshot(path, verdict.is_confirmed)
 
 

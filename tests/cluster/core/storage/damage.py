@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import apsw
+
+from pubsub import log
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.client import Client
@@ -16,6 +19,14 @@ def corrupt(file: Path, needle: bytes) -> None:
     assert offset >= 0, f"{file} does not hold {needle[:20]!r}"
     data[offset + 1] ^= 0x10
     file.write_bytes(data)
+
+
+def malform_event(connection: apsw.Connection, revision: int) -> str:
+    """Give an event's row another ending, as a lost write does. Return the problem to expect."""
+    batch = next(log.batches(connection, revision))
+    update = "UPDATE event_batches SET events = ? WHERE first_revision = ?"
+    connection.execute(update, (batch.blob[:-1] + b"\xc1", batch.first_revision))
+    return f"the events from revision {batch.first_revision} are malformed"
 
 
 async def caught_up(cluster: RealCluster, client: Client, label: str) -> None:

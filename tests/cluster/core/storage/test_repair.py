@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from cluster.core.machine import state
+from cluster.core.machine.corruption import CorruptState
 from cluster.core.node import doctor
 from cluster.core.node.node import Node
 from cluster.core.node.repair_scheduler import RepairScheduler
@@ -20,6 +21,7 @@ from cluster.core.storage.damaged_peers import DamagedPeers
 from cluster.core.storage.storage import Disputed
 from simulation.node.sqlite_disk import WriteFault
 from simulation.node.world import World
+from tests.cluster.core.storage.damage import malform_event
 from tests.simulation.mutants.mutant import Plant, edit
 from tests.simulation.scripted import Scripted, leader, until
 
@@ -144,6 +146,33 @@ def test_nothing_changes_without_a_majority() -> None:
         await doctor.scan(node_of(world, name), "test")
         await repaired(world, damaged)
         assert "problem" not in await findings(world, name)
+
+    Scripted(script).run()
+
+
+def test_a_node_without_peers_checks_its_events() -> None:
+    """No comparison can find a malformed event then. It does not explain an unrelated error."""
+
+    async def script(world: World) -> None:
+        name, other = await followers(world)
+        absent = other, await leader(world)
+        await write(world)
+        await trio.sleep(1)
+        for each in absent:
+            world.machines[each].crash()
+        await trio.sleep(1)
+        node = node_of(world, name)
+        node.machine.commit()
+        world.machines[name].is_damaged = True
+        problem = malform_event(node.machine.connection, 1)
+        assert node.repair.explain(KeyError("a bug")) is None
+        with pytest.raises(CorruptState, match=problem):
+            await take_snapshot(world, name)
+        (found,) = (await doctor.scan(node, "test"))["problems"]
+        assert problem in found
+        for each in absent:
+            world.machines[each].start()
+        await repaired(world, name)
 
     Scripted(script).run()
 

@@ -10,8 +10,7 @@ import pytest
 
 from cluster.core.machine import state
 from cluster.core.storage.scan import scan_stopped
-from pubsub import log
-from tests.cluster.core.storage.damage import caught_up, corrupt
+from tests.cluster.core.storage.damage import caught_up, corrupt, malform_event
 from tests.harness.processes import RealCluster, RealNode
 from tests.harness.waiting import until
 from tremula.errors import NodeFault
@@ -55,18 +54,15 @@ async def test_a_moved_directory_is_repaired_and_a_node_without_a_state_votes(
 
 
 async def test_a_node_that_cannot_decode_an_event_is_repaired(tmp_path: Path) -> None:
-    """A lost write leaves a large row with another ending, and all checksums and trees valid."""
+    """All checksums and trees are valid."""
     async with RealCluster(tmp_path) as cluster, cluster.client("a") as client:
         node = cluster.nodes["c"]
         revision = await client.publish("large", bytes(2 * state.PAGE_BYTES))
         await caught_up(cluster, client, "c")
         await cluster.stop("c")
         with state.connected(node.data_dir / "state.db") as connection:
-            batch = next(log.batches(connection, revision))
-            update = "UPDATE event_batches SET events = ? WHERE first_revision = ?"
-            connection.execute(update, (batch.blob[:-1] + b"\xc1", batch.first_revision))
+            problem = malform_event(connection, revision)
         (node.data_dir / "index.db").unlink()  # so that the node reads the event at once
-        problem = f"the events from revision {batch.first_revision} are malformed"
         assert problem in scan_stopped(node.data_dir)[1][0]
         await node.start()
         await until(lambda: "repaired the state" in node.log())
