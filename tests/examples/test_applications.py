@@ -343,8 +343,9 @@ async def test_team_memory_in_discord(tmp_path: Path) -> None:
         assert await ask(1, "remember", "The key is under the mat") == "I will remember that."
         assert await ask(2, "recall", "KEY") == "The key is under the mat"
         assert await ask(3, "recall", "milk") == "I know nothing about that."
-        with pytest.raises(urllib.error.HTTPError, match="401"):
+        with pytest.raises(urllib.error.HTTPError, match="401") as refused:
             command(4, "recall", "KEY", Ed25519PrivateKey.generate())
+        refused.value.close()
 
 
 @pytest.mark.slow
