@@ -6,7 +6,6 @@ Each gets the measured cluster and an empty one that runs beside it, and returns
 from __future__ import annotations
 
 import os
-import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -21,6 +20,7 @@ from typing import Final, NamedTuple
 import trio
 
 from benchmarks.endpoints.site import TIMEOUT_S, Site, children_of
+from cluster.core.net.network import LISTEN_BACKLOG
 from cluster.gateway.requests.route_call import PREFIX
 from tests.harness.cleanup import kill_at_exit
 from tests.harness.gateways import gateway_process
@@ -196,7 +196,7 @@ async def failures(site: Site, empty: Site) -> Figures:
     await latency_ms(PROBES // 10)  # starts the handler hosts
     before = await latency_ms(PROBES)
     with loopback_socket() as hanging, loopback_socket() as refusing:
-        hanging.listen(socket.SOMAXCONN)
+        hanging.listen(LISTEN_BACKLOG)
         ports = [each.getsockname()[1] for each in (hanging, refusing)]
         await for_each(
             range(broken), lambda n: site.add_webhook("b", f"broken.{n}", ports[n % 2], n)

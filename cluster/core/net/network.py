@@ -25,6 +25,8 @@ from tremula.net.dialer import Dialer, Session, TcpDialer
 
 HANDSHAKE_TIMEOUT_S = 5.0
 CONNECTIONS_MAX = 1024
+# The kernel lowers this to its limit. `socket.SOMAXCONN` is only 128 in portable builds of Python.
+LISTEN_BACKLOG = 65_535
 
 
 Handler = Callable[[Session], Awaitable[None]]
@@ -137,7 +139,7 @@ async def listen(host: str, port: int) -> socket.socket:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.setblocking(False)
         sock.bind(address)
-        sock.listen(socket.SOMAXCONN)
+        sock.listen(LISTEN_BACKLOG)
     except OSError as error:
         sock.close()
         raise OSError(error.errno, f"{host}:{port}: {error.strerror}") from error

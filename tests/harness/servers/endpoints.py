@@ -13,6 +13,7 @@ import trio
 
 from cluster.bench.receiver import RequestHandler, serve_connection
 from cluster.core.net.descriptors import raise_limit
+from cluster.core.net.network import LISTEN_BACKLOG
 
 SETTINGS: Final = '[hooks.webhooks]\nopen_networks = ["127.0.0.0/8"]\n'
 _FIRST_ADDRESS: Final = IPv4Address("127.1.0.1")
@@ -44,7 +45,7 @@ async def serve_endpoints(
     with suppress(OSError, ValueError):
         raise_limit()
     with trio.socket.from_stdlib_socket(loopback_socket()) as listening:
-        listening.listen(socket.SOMAXCONN)
+        listening.listen(LISTEN_BACKLOG)
         task_status.started(listening.getsockname()[1])
         listeners = [trio.SocketListener(listening)]
         await trio.serve_listeners(partial(serve_connection, handle), listeners)
