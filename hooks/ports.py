@@ -136,7 +136,7 @@ class ClusterPort(Keys, Protocol):
     def log(self) -> Log: ...
 
     @property
-    def evaluator(self) -> "Evaluator":
+    def evaluator(self) -> Evaluator:
         """The evaluator for conditions that are too costly for the event loop."""
 
     async def submit(
@@ -188,7 +188,7 @@ class ClusterPort(Keys, Protocol):
         Other tasks may run during the read, but all of it is from the revision at its return.
         """
 
-    def jobs(self, queue: str, slots: int) -> "Jobs":
+    def jobs(self, queue: str, slots: int) -> Jobs:
         """Lease jobs from a queue, up to `slots` at a time."""
 
     def count_cancellations(self) -> int:

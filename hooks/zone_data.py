@@ -25,7 +25,7 @@ def load(name: str) -> zoneinfo.ZoneInfo:
         try:
             with (folder / name).open("rb") as file:
                 return zoneinfo.ZoneInfo.from_file(file, key=name)
-        except (OSError, ValueError):  # missing here, or not a zone
+        except OSError, ValueError:  # missing here, or not a zone
             continue
     raise ValueError(f'there is no time zone "{name}"; one is "Europe/Riga"')
 

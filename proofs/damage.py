@@ -98,7 +98,7 @@ async def inject(cluster: RealCluster, random: Random) -> tuple[str, str] | None
         await node.start()
     try:
         outcome = await recover(cluster, node, logged, may_replace=file.startswith("raft"))
-    except (AssertionError, trio.TooSlowError):
+    except AssertionError, trio.TooSlowError:
         print(f"FAILED: {kind} in {file} of {moment} {node.label}", flush=True)
         raise
     if not is_damaged:

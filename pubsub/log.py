@@ -94,7 +94,7 @@ class Batch:
         wall_ms: int,
         packed_events: Sequence[bytes],
         count: int | None = None,
-    ) -> "Batch":
+    ) -> Batch:
         """Build a batch from packed events. Pass `count` if an item holds several events."""
         count = len(packed_events) if count is None else count
         blob = b"".join((array_header(count), *packed_events))
@@ -118,7 +118,7 @@ class Batch:
         except _DECODING_ERRORS as error:
             raise MalformedBatch(self.first_revision) from error
 
-    def cache_decoded(self) -> "Batch":
+    def cache_decoded(self) -> Batch:
         """Cache the decoded events, for a batch that has many readers. Return the batch."""
         if self._events is None:
             self._events = self.events(self.first_revision, self.count)

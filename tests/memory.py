@@ -17,6 +17,11 @@ from cluster.core.node.process import use_huge_pages
 gc.set_threshold(50_000, 10, 10)
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Hypothesis takes its own generator for garbage if the objects that refer to it are frozen."""
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random`")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Exempt the collected modules and tests from garbage collection."""

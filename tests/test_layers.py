@@ -395,19 +395,6 @@ def test_event_data_is_read_by_name() -> None:
     assert wrong == []
 
 
-def test_except_star_raises_nothing_new() -> None:
-    """Python before 3.11.4, as in Debian 12, would wrap the exception in a group."""
-    wrong = [
-        f"{_name(path)}:{handler.lineno}"
-        for path in _sources(*PACKAGES)
-        for node in _nodes(path)
-        if isinstance(node, ast.TryStar)
-        for handler in node.handlers
-        if re.search(r"^ *(raise |sys\.exit\()", ast.unparse(handler), re.MULTILINE)
-    ]
-    assert wrong == []
-
-
 def test_only_entry_points_read_the_environment() -> None:
     """All other code gets what it needs as arguments."""
     reading = [

@@ -9,20 +9,16 @@ and its lock, which no thread there would ever release.
 """
 
 import _imp
-import functools
 import logging  # now, so that its fork hook runs after ours: it takes a lock that imports need
 import os
 import sys
 import time
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from importlib import import_module
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from tremula.shadowing import find
-
-T_co = TypeVar("T_co", covariant=True)
 
 FORK_WAIT_S: Final = 10.0  # the import may be waiting for the thread that forks
 FORK_POLL_S: Final = 0.002
@@ -45,14 +41,6 @@ if TYPE_CHECKING:
     import trio as trio
 else:
     trio = _LazyTrio()
-
-
-class cached_property(functools.cached_property[T_co]):
-    """Without the lock that it has in Python 3.11, which a child could inherit too."""
-
-    def __init__(self, function: Callable[[Any], T_co]) -> None:
-        super().__init__(function)
-        self.lock = nullcontext()
 
 
 def guard_forks() -> None:

@@ -22,6 +22,12 @@ jobs:
         with:
           fetch-depth: 0 # the tests run earlier releases from the history
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo apt-get update && sudo apt-get install --yes pgbouncer # .ci/run needs root for it
       # Chromium's sandbox needs user namespaces, which Ubuntu 24.04 allows only to programs with an
@@ -32,14 +38,12 @@ jobs:
   macos:
     runs-on: macos-15 # Apple Silicon
     timeout-minutes: 30
-    env:
-      PYTHON: python3.13
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: ./dev up -- .venv/bin/cluster kv put greeting hello
       - run: ./dev test --no-fork tests/platforms

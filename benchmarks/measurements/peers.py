@@ -88,7 +88,7 @@ def find_versions(names: list[str], python: str) -> dict[str, str]:
 def _read_version(command: list[str]) -> str | None:
     try:
         output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
     # conda-forge's Temporal reports 0.0.0 before the version of its server.
     return next((each for each in re.findall(r"\d+(?:\.\d+)+", output) if each != "0.0.0"), None)

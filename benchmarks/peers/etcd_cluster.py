@@ -72,7 +72,7 @@ class EtcdCluster(PeerCluster):
             return b""
         try:
             return connection.request(etcd_messages.STATUS, b"")
-        except (CallFailed, OSError):
+        except CallFailed, OSError:
             return b""
         finally:
             connection.close()

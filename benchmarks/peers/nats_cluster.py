@@ -106,7 +106,7 @@ class NatsCluster(PeerCluster):
             response = connection.request(subject)
             self.version = connection.server_version
             return response
-        except (NatsFailed, OSError):
+        except NatsFailed, OSError:
             return {}
         finally:
             connection.close()

@@ -49,7 +49,6 @@ class WorkCounter:
 
     def trace_threads(self) -> None:
         """Count in this thread, and in those that start later."""
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before `settrace`
         threading.settrace(self._on_call)
         sys.settrace(self._on_call)
 
@@ -80,7 +79,7 @@ class WorkCounter:
         if tally is None:
             return None
         tally.calls += 1
-        frame.f_trace = tally.trace  # Python 3.13 needs this first
+        frame.f_trace = tally.trace  # before `f_trace_opcodes`
         frame.f_trace_lines = False
         frame.f_trace_opcodes = tally is not self._excluded
         return frame.f_trace

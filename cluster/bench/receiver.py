@@ -50,5 +50,5 @@ async def serve_connection(handle: RequestHandler, stream: trio.SocketStream) ->
             status = handle(head, body[:size])
             rest = body[size:]
             await stream.send_all(b"HTTP/1.1 %d -\r\nContent-Length: 0\r\n\r\n" % status)
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
+    except trio.BrokenResourceError, trio.ClosedResourceError:
         pass

@@ -135,9 +135,7 @@ def main() -> None:
         error = next(errors_in(group))
         reason = error.strerror if isinstance(error, OSError) else None
         _write_output(problem=reason or str(error))
-    else:
-        return
-    sys.exit(1)  # inside `except*`, Python before 3.11.4 would wrap SystemExit in a group
+        sys.exit(1)
 
 
 if __name__ == "__main__":

@@ -95,7 +95,7 @@ class _Application(Starlette):
                 await self.router(scope, receive, send_and_note)
             except HTTPException as error:
                 await _routing_error(scope, error)(scope, receive, send)
-            except (ClientDisconnect, ClientDisconnected):
+            except ClientDisconnect, ClientDisconnected:
                 pass  # the client has left during its body, a wait or a WebSocket handshake
             except asyncio.CancelledError:
                 if not is_started and scope["type"] == "http":  # the server would respond with 500

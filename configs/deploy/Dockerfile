@@ -2,22 +2,17 @@
 #   docker build -f configs/deploy/Dockerfile -t tremula .
 # With podman or buildah, add `--format docker`, because the OCI format has no health check.
 
-ARG BASE=debian:bookworm-slim
+# Any image with glibc, CA certificates, and Python 3.14 as `python3`.
+ARG BASE=python:3.14-slim
 
-FROM ${BASE} AS python
-RUN apt-get update \
-    && apt-get install -y --no-install-recommends ca-certificates python3 \
-    && rm -rf /var/lib/apt/lists/*
-
-FROM python AS build
-RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
+FROM ${BASE} AS build
 COPY . /src
 # What your hooks import, such as "httpx==0.28.1 psycopg[binary]==3.2.9".
 ARG HOOK_PACKAGES=""
 RUN set -f && python3 -m venv /opt/tremula \
     && /opt/tremula/bin/pip install --no-cache-dir '/src[etcd]' $HOOK_PACKAGES
 
-FROM python
+FROM ${BASE}
 RUN groupadd --gid 10001 tremula \
     && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/tremula tremula \
     && install -d -o tremula -g tremula -m 0700 /var/lib/tremula

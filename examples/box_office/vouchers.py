@@ -34,6 +34,6 @@ async def redeem(run: Run, order: Order) -> Ticket:
     await run.call("take", take, key=order.guest)
     try:
         return await run.call("pay", pay, order.guest, key=order.seat, timeout="1m")
-    except (StepFailed, RunCancelled):  # The seat is not sold, and this call will never sell it.
+    except StepFailed, RunCancelled:  # The seat is not sold, and this call will never sell it.
         await run.call("give back", give, key=order.guest)
         raise

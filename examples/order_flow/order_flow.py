@@ -18,7 +18,7 @@ async def fulfil(run: Run, parcels: list[str]) -> list[str] | None:
             return await run.map("ship", ship, parcels)
         await run.step("release", lambda: current_step().store.delete(f"reserved/{run.id}"))
         return None
-    except (StepFailed, RunCancelled):
+    except StepFailed, RunCancelled:
         await run.step("undo", lambda: current_step().store.delete(f"reserved/{run.id}"))
         if paid:
             await run.step("refund", publish, "payments.refunded", run.id)

@@ -43,7 +43,7 @@ class AttemptSeries(Protocol):
     def advance(self, outcomes: Sequence[Outcome | None]) -> None:
         """Report attempts from the current one on. The one after them has started."""
 
-    def cut(self) -> "Attempt":
+    def cut(self) -> Attempt:
         """End the series, and return the current attempt.
 
         The following events go back to the service. A runner calls this after SERIES_MS_MAX at the

@@ -55,7 +55,7 @@ def envelope_of(payload: bytes) -> dict[str, str] | None:
     """Return the `topic` and any `key` of the event in a job's payload, as headers."""
     try:
         event = _unpacked(payload)[0].event
-    except (ValueError, TypeError, RecursionError):  # any client can submit such a job
+    except ValueError, TypeError, RecursionError:  # any client can submit such a job
         return None
     return {"topic": event.topic} if event.key is None else {"topic": event.topic, "key": event.key}
 

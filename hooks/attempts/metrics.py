@@ -61,7 +61,7 @@ class HandlerMetrics:
         else:
             self.failures += 1
 
-    def add(self, other: "HandlerMetrics") -> None:
+    def add(self, other: HandlerMetrics) -> None:
         """Add the counts of another handler."""
         for each in fields(self):
             if each.name != "durations":

@@ -117,7 +117,7 @@ class _StringMessage:
 
 
 @cache
-def _environment(*, with_event_types: bool = False) -> "cel.Env":
+def _environment(*, with_event_types: bool = False) -> cel.Env:
     from cel_expr_python import cel
     from cel_expr_python.ext.ext_bindings import ExtBindings
 

@@ -67,7 +67,7 @@ class Schema:
         self._cheap_bytes = self._cost.bytes_within(INLINE_NS_MAX)
         self._validator: jsonschema_rs.Validator | SchemaError | None = None
 
-    def compile(self, inline: bool = False) -> "jsonschema_rs.Validator | SchemaError":
+    def compile(self, inline: bool = False) -> jsonschema_rs.Validator | SchemaError:
         """Return the validator, or why there is none. With `inline` it may raise TooCostly."""
         if inline and self._cost.compile_us * 1_000 > INLINE_NS_MAX:
             raise TooCostly
@@ -144,7 +144,7 @@ def _unsupported_schema(error: SchemaError) -> ConditionFailed:
     return ConditionFailed(truncate_error(f"the schema is invalid in this release: {error}"))
 
 
-def _validator(root: dict[str, Any]) -> "jsonschema_rs.Validator | SchemaError":
+def _validator(root: dict[str, Any]) -> jsonschema_rs.Validator | SchemaError:
     # Import here, so that nodes without schemas do not load the library.
     import jsonschema_rs
 

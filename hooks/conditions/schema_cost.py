@@ -93,7 +93,7 @@ class Cost:
         failures = _count_values(payload) * self.value_ns / _LOOKUP_NS
         return failures * _FAILURE_NS + self.parts * len(payload) * _QUOTED_BYTE_NS
 
-    def add(self, others: Iterable["Cost"], *, are_disjoint: bool = False) -> None:
+    def add(self, others: Iterable[Cost], *, are_disjoint: bool = False) -> None:
         """Add subschemas. Disjoint ones never see the same value, so only the costliest counts."""
         costs = list(others)
         if not costs:
@@ -230,5 +230,5 @@ def _add_pattern(cost: Cost, pattern: str) -> None:
     try:
         cost.compile_us += inf if folds_wide_class(pattern) else schema_compile_us(pattern)
         cost.byte_ns += _STATE_BYTE_NS * state_count(pattern)
-    except (ExpressionError, OverflowError):  # no estimate is possible
+    except ExpressionError, OverflowError:  # no estimate is possible
         cost.compile_us = inf

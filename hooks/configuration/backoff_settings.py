@@ -16,7 +16,7 @@ from tremula.values.units import format_duration, parse_duration
 def _retry_delays(value: Any, reader: TableReader) -> tuple[int, ...]:
     try:
         pauses = tuple(parse_duration(each) for each in value)
-    except (TypeError, ValueError, AttributeError):
+    except TypeError, ValueError, AttributeError:
         raise ValueError('expected an array of durations, such as ["5s", "5m"]') from None
     if len(pauses) > RETRY_DELAYS_MAX or max(pauses, default=0) > RETRY_DELAY_MS_MAX:
         longest = format_duration(RETRY_DELAY_MS_MAX)

@@ -380,7 +380,7 @@ class HandlerDefinition:
             policy[hook_groups.FUNCTIONS] = [[*each] for each in self.functions.by_name.items()]
         return policy
 
-    def with_policy(self, policy: Mapping[str, Any]) -> "HandlerDefinition":
+    def with_policy(self, policy: Mapping[str, Any]) -> HandlerDefinition:
         """Combine this node's code with a registered policy. Ignore keys of newer releases."""
         known: dict[str, Any] = {
             key: _BUILDERS[key](value) if key in _BUILDERS and value is not None else value
@@ -395,8 +395,8 @@ class HandlerDefinition:
 
     @classmethod
     def from_policy(
-        cls, policy: Mapping[str, Any], local: "HandlerDefinition | None" = None
-    ) -> "HandlerDefinition":
+        cls, policy: Mapping[str, Any], local: HandlerDefinition | None = None
+    ) -> HandlerDefinition:
         """Build a handler from its policy, with the code of `local` if the types match."""
         if local is None or policy.get("type", local.type) != local.registered_type:
             local = cls(name=policy["name"], pattern=Pattern(">"), type=HandlerType(policy["type"]))

@@ -36,7 +36,7 @@ def _payload(value: object, reader: TableReader) -> str:
         return value
     try:
         return json.dumps(value, ensure_ascii=False, allow_nan=False)
-    except (TypeError, ValueError):  # a date or time, NaN or infinity
+    except TypeError, ValueError:  # a date or time, NaN or infinity
         raise ValueError("expected a string or a JSON value; put dates in quotes") from None
 
 
@@ -154,6 +154,6 @@ def _build_effect(values: Mapping[str, Any]) -> effects.Effect:
 def _is_json(payload: str) -> bool:
     try:
         json.loads(payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True

@@ -101,7 +101,7 @@ class ShellSettings(BackoffSettings):
         integer(0), None, "Size limit for each file that the command writes."
     )
 
-    def commands(self) -> list["ShellSettings"]:
+    def commands(self) -> list[ShellSettings]:
         """Return the commands that `[hooks.shell]` restricts."""
         return [self]
 

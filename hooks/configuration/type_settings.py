@@ -25,7 +25,7 @@ class TypeSettings:
     required_key: ClassVar[str]  # every handler of the type must set it
 
     @classmethod
-    def of(cls, settings: "TypeSettings | None") -> Self:
+    def of(cls, settings: TypeSettings | None) -> Self:
         """Narrow the settings of a handler that is known to have this type."""
         assert isinstance(settings, cls), f"expected {cls.__name__}, got {settings}"
         return settings

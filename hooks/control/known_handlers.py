@@ -158,7 +158,7 @@ def _active_definition(
     if registration is not None:
         try:
             return registration.definition(local)
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             pass  # registered by a newer release, so use the fallbacks below
     if local is not None:
         return local

@@ -26,7 +26,7 @@ def selector_of(
         return None
     try:
         definition = registration.definition()
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return None  # registered by a newer release
     topics = settings.publish_topics(connection)
     may_omit_topics = bool(topics) or definition.submits_jobs

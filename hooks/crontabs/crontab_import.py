@@ -159,7 +159,7 @@ def _payload(data: bytes) -> dict[str, str] | None:
     """Decode the payload of a line's job, or return None for any other payload."""
     try:
         payload = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     is_line = (
         isinstance(payload, dict)

@@ -87,7 +87,7 @@ class Generation:
         *,
         boot_id: str,
         registry: Registry | None = None,
-        predecessor: "Generation | None" = None,
+        predecessor: Generation | None = None,
     ) -> None:
         """With a `registry`, Python handlers run in this process instead of a handler host.
 

@@ -69,7 +69,7 @@ class HookService:
         boot_id: str,
         publish_topics: Sequence[Pattern] = (),
         load_problems: Mapping[str, str] | None = None,
-        predecessor: "HookService | None" = None,
+        predecessor: HookService | None = None,
         limits: HookLimits = DEFAULT_LIMITS,
         sends_webhooks: bool = False,
         history: History | None = None,
@@ -139,7 +139,7 @@ class HookService:
         # These placements apply until the cluster state is read.
         self._apply_placements(ActiveConfig(registered={}, publish_topics=()))
 
-    def _make_session(self, predecessor: "HookService | None") -> MemberSession:
+    def _make_session(self, predecessor: HookService | None) -> MemberSession:
         return MemberSession(
             self.port,
             self.member,
@@ -204,7 +204,7 @@ class HookService:
         """Return a handler's lanes on this node, including those of workers."""
         return [lane for each in (self, *self.worker_services) if (lane := each.lane_of(name))]
 
-    def of_member(self, member: str | None) -> "HookService":
+    def of_member(self, member: str | None) -> HookService:
         """Return the service of the worker that is this group member, or else this one."""
         return next((each for each in self.worker_services if each.member == member), self)
 

@@ -92,7 +92,7 @@ class FileRunner(Runner):
         limits: HookLimits = DEFAULT_LIMITS,
         spawn: Spawn = trio.lowlevel.open_process,
         run_blocking: RunBlocking = trio.to_thread.run_sync,
-        predecessor: "FileRunner | None" = None,
+        predecessor: FileRunner | None = None,
     ) -> None:
         """`environment` is the node's. A `predecessor` still runs during a reload."""
         self._port = port

@@ -122,7 +122,7 @@ class FileUpdater:
                 is_written = await self._write(file, rendering.content, on_exit)
                 if is_written:
                     del self.reload_timeouts[file.target.path]
-            except (RenderError, CommandError):
+            except RenderError, CommandError:
                 await self._reload(file, on_exit)  # for an earlier version that passed its check
                 raise
             return Update(rendering, is_written, await self._reload(file, on_exit))

@@ -155,7 +155,7 @@ def is_bare_file_sd(content: bytes) -> bool:
             for group in json.loads(content)
         }
         return _document(groups) == content
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         return False
 
 
@@ -235,7 +235,7 @@ def _json(entry: NamedValue, keys: tuple[str, ...]) -> dict[str, Any] | None:
         return None
     try:
         found = json.loads(entry.value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _InvalidEntry("its value starts with { but is not a JSON object") from None
     assert isinstance(found, dict), "it begins with a brace"
     for key in found:

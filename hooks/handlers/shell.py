@@ -98,8 +98,8 @@ class ShellRunner(Runner):
         attempt: Attempt,
         status: int | None,
         ending: _Ending,
-        printed: "OutputTail",
-        errors: "OutputTail",
+        printed: OutputTail,
+        errors: OutputTail,
     ) -> Outcome:
         output = keep_tail(_joined(printed, errors), self.limits.output_shown_bytes_max)
         if ending is _Ending.TIMEOUT:
@@ -129,8 +129,8 @@ class ShellRunner(Runner):
         process: trio.Process,
         started_at: float,
         ending: _Ending,
-        printed: "OutputTail",
-        errors: "OutputTail",
+        printed: OutputTail,
+        errors: OutputTail,
     ) -> None:
         """Log the command and how it ended. Its output is logged only at debug level."""
         fields: dict[str, object] = {
@@ -162,7 +162,7 @@ class ShellRunner(Runner):
         self,
         kind: FailureKind,
         what: str,
-        errors: "OutputTail | None" = None,
+        errors: OutputTail | None = None,
         output: str = "",
         final: bool = False,
     ) -> Failed:

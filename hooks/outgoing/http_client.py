@@ -250,7 +250,7 @@ def _prepare(
             target=(parts.path or "/") + (f"?{parts.query}" if parts.query else ""),
             headers=[(name.encode(), value.encode()) for name, value in lines.items()],
         )
-    except (ValueError, h11.LocalProtocolError):
+    except ValueError, h11.LocalProtocolError:
         raise NotSent("the URL or a header has a character that HTTP does not allow") from None
     return _Origin(parts.scheme == "https", host, port), request
 

@@ -185,7 +185,7 @@ class Command:
         is_newer = self._first is None or process.start_time >= self._first.start_time
         return is_newer and process_tree.read_variable(process.pid, ID_VARIABLE) == self._id
 
-    async def _discard(self, pipe: "_OutputPipe") -> None:
+    async def _discard(self, pipe: _OutputPipe) -> None:
         """Pass a pipe to a reader that lives as long as its writers, which would get SIGPIPE."""
         os.set_blocking(pipe.descriptor, True)
         shell = await self._spawn(

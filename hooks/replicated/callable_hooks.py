@@ -59,7 +59,7 @@ def commits_for(apply: Apply, group: str) -> bool:
 def _definition_of(policy: bytes) -> HandlerDefinition | None:
     try:
         return HandlerDefinition.from_policy(msgpack.unpackb(policy), None)
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return None
 
 

@@ -134,7 +134,7 @@ class Feed(NamedTuple):
         """The last event of the latest round."""
         return max((revision for _, revision in msgpack.unpackb(self.round_ends)), default=0)
 
-    def with_new_pass(self, revision: int) -> "Feed":
+    def with_new_pass(self, revision: int) -> Feed:
         """Return the feed at the start of a pass."""
         return self._replace(
             pass_number=self.pass_number + 1, pass_revision=revision, next_key=self.prefix, listed=0
@@ -251,7 +251,7 @@ def current_value(connection: apsw.Connection, key: str) -> tuple[int, bytes | N
     return (0, None) if row is None else row
 
 
-def keys_ahead_sql(feed: Feed) -> tuple[str, tuple[object, ...]]:
+def keys_ahead_sql(feed: Feed) -> tuple[str, tuple[str | None, ...]]:
     """Return the condition for the rows of `kv` that a pass has not reached, and its bindings."""
     _, end = prefix_range(feed.prefix)
     return ("key >= ? AND key < ?", (feed.next_key, end)) if end else ("key >= ?", (feed.next_key,))

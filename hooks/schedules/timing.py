@@ -317,7 +317,7 @@ def _days(value: object) -> tuple[str, ...]:
         raise TimingError("excluded", f"expected a list of at most {EXCLUDED_MAX} days")
     try:
         return tuple(date.fromisoformat(day).isoformat() for day in value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TimingError("excluded", "expected days like 2026-12-24") from None
 
 

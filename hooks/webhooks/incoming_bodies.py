@@ -20,7 +20,7 @@ def json_object(body: bytes) -> dict[str, Any] | None:
     """Parse a JSON object. Return None for any other body."""
     try:
         found = loads_in_steps(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return found if isinstance(found, dict) else None
 

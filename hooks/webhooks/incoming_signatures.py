@@ -42,7 +42,7 @@ def signature_problem(
             problem = f"the header {missing.args[0]} is missing; check that the sender has a secret"
         except _StaleTimestamp:
             problem = f"the timestamp is more than {signing.TOLERANCE_S} s from this node's clock"
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             problem = "the signature or the secret is malformed"
     return problem
 

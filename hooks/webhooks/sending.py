@@ -69,7 +69,7 @@ def _raise_descriptor_limit() -> int:
     if soft != resource.RLIM_INFINITY and soft < wanted:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (OSError, ValueError):  # macOS has a lower limit than it reports
+        except OSError, ValueError:  # macOS has a lower limit than it reports
             return soft
     return wanted
 
@@ -80,7 +80,7 @@ class _OwnerSender(Sender):
     async def post(self, *args: Any, **options: Any) -> Response:
         try:
             return await super().post(*args, **options)
-        except (Forbidden, Unresolved):
+        except Forbidden, Unresolved:
             raise Forbidden(owners.BLOCKED) from None
 
 
@@ -237,7 +237,7 @@ def _retry_after_ms(text: str, now_s: float) -> int | None:
     else:
         try:
             moment = parsedate_to_datetime(text)
-        except (ValueError, TypeError, OverflowError):
+        except ValueError, TypeError, OverflowError:
             return None
         seconds = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() - now_s  # HTTP uses UTC
     return int(min(max(seconds, 0), RETRY_AFTER_S_MAX) * 1000)

@@ -39,7 +39,7 @@ def secret_problem(secret: str) -> str | None:
     prefix = PRIVATE if secret.startswith(PRIVATE) else SHARED
     try:
         key = b64decode(secret.removeprefix(prefix), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return f"a secret is {SHARED} and base64"
     if prefix == SHARED and not SECRET_BYTES_MIN <= len(key) <= SECRET_BYTES_MAX:
         return f"a secret has from {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes, not {len(key)}"
@@ -75,7 +75,7 @@ def is_signed(public: bytes, signature: bytes, signed: bytes) -> bool:
 
     try:
         Ed25519PublicKey.from_public_bytes(public).verify(signature, signed)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

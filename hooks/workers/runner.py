@@ -215,7 +215,7 @@ class WorkerRunner(Runner):
         try:
             outcome = outcome_from_wire(wire, output[-self._limits.output_shown_bytes_max :])
             return outcome and within_limits(outcome, self._limits)
-        except (TypeError, ValueError, LookupError):
+        except TypeError, ValueError, LookupError:
             return Failed("the worker has reported an invalid outcome")
 
     def withdraw_unsent(self) -> None:

@@ -51,7 +51,7 @@ class PartitionProgress(NamedTuple):
     def completes(self, revision: int) -> bool:
         return revision <= self.floor or revision in self.done
 
-    def without(self, revisions: Collection[int]) -> "PartitionProgress":
+    def without(self, revisions: Collection[int]) -> PartitionProgress:
         """Return the progress that remains if some of its events are not completed."""
         dead_letters = [each for each in self.dead_letters if each.revision not in revisions]
         handled = len(revisions) - (len(self.dead_letters) - len(dead_letters))

@@ -125,7 +125,7 @@ def ack(apply: Apply, group: Any, member: Any, leases: Any) -> list[list[Any]] |
 def _apply_verdicts(
     apply: Apply,
     row: CompetingGroup,
-    leases: "_Leases",
+    leases: _Leases,
     items: Sequence[Any],
     units: dict[int, Any],
     traceparents: dict[int, str],

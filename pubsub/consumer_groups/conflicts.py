@@ -25,7 +25,7 @@ class Conflicts:
         self._cut: set[int] = set()
 
     @classmethod
-    def parse(cls, chains: Any, done: Mapping[int, Container[int]]) -> "Conflicts | Rejection":
+    def parse(cls, chains: Any, done: Mapping[int, Container[int]]) -> Conflicts | Rejection:
         """`done` has the events that the checkpoint lists as completed, by partition."""
         conflicts = cls()
         if not isinstance(chains, list | tuple | None):
@@ -54,7 +54,7 @@ class Conflicts:
         self.undo(revision, rejection)
         return True
 
-    def share_with(self, other: "Conflicts") -> None:
+    def share_with(self, other: Conflicts) -> None:
         """Let the cuts of other chains of the same checkpoint count as cuts of these."""
         other.undone, other.rows = self.undone, self.rows
         for partition, revision in other._oldest.items():

@@ -424,7 +424,7 @@ def reassign(apply: Apply, row: Group) -> None:
         tables.store_token(connection, row.id, token)
         tables.record_change(apply, row.name)
     if settings.cooldown_ms and not declared:
-        if any(map(_has_moved, before, after)):
+        if any(map(_has_moved, before, after, strict=False)):
             moved_ms = apply.elapsed_ms
         is_balanced = assign(row.name, after, members, token, leaving=leaving)[0] == after
         due_ms = None if is_balanced or moved_ms is None else moved_ms + settings.cooldown_ms

@@ -220,7 +220,7 @@ def newest_event(connection: apsw.Connection, group_id: int) -> int:
     return int(revision or 0)
 
 
-def _wake_where(apply: Apply, before: int, column: str, value: object) -> None:
+def _wake_where(apply: Apply, before: int, column: str, value: str | int) -> None:
     execute, where = apply.connection.execute, f"WHERE s.{column} = ? AND state = {ASLEEP}"
     rows = execute(f"SELECT name FROM {_SLEEPERS} {where} ORDER BY s.group_id", (value,))
     if names := [name for (name,) in rows]:

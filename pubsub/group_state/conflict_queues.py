@@ -93,7 +93,7 @@ class ConflictQueue(NamedTuple):
     is_slow: bool
 
     @property
-    def without_tenant(self) -> "ConflictQueue":
+    def without_tenant(self) -> ConflictQueue:
         return self._replace(key_digest=self.key_digest[:_DIGEST_BYTES])
 
     @property

@@ -219,7 +219,7 @@ def _change_in_job(connection: apsw.Connection, group_id: int, job_id: int) -> F
     try:
         # Read the first three fields of the job's first event.
         revision, topic, key = msgpack.unpackb(payload, strict_map_key=False)[0][0][:3]
-    except (ValueError, TypeError, LookupError, msgpack.UnpackException):  # a forged payload
+    except ValueError, TypeError, LookupError, msgpack.UnpackException:  # a forged payload
         return None
     if not (is_count(revision) and topic in KEY_CHANGES and isinstance(key, str)):
         return None

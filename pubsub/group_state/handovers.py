@@ -117,7 +117,7 @@ def load(connection: apsw.Connection, group_id: int) -> list[Handover]:
 
 
 def store(connection: apsw.Connection, group_id: int, handover: Handover) -> None:
-    *columns, keys = handover
+    columns, keys = handover[:-1], handover.keys
     connection.execute(
         "REPLACE INTO group_handovers VALUES(?, ?, ?, ?, ?, ?, ?)",
         (group_id, *columns, None if keys is None else msgpack.packb(sorted(keys))),

@@ -90,7 +90,7 @@ class PostingRun(NamedTuple):
     stretches: tuple[Stretch, ...]  # sorted
 
     @classmethod
-    def from_row(cls, row: Sequence[Any]) -> "PostingRun":
+    def from_row(cls, row: Sequence[Any]) -> PostingRun:
         """Build a run from a row of the `SELECT_RUN` query."""
         number, level, first, last, blocks, stretches = row
         unpacked = tuple(Stretch(*each) for each in msgpack.unpackb(stretches))
@@ -306,7 +306,7 @@ def block_of(connection: apsw.Connection, run: PostingRun, posting: int) -> int:
     return 0 if found is None else int(found)
 
 
-def read_block(connection: apsw.Connection, run_id: int, number: int) -> "array[int]":
+def read_block(connection: apsw.Connection, run_id: int, number: int) -> array[int]:
     postings = array("q")
     postings.frombytes(
         connection.execute("SELECT postings FROM blocks WHERE id = ?", (run_id << 32 | number,)).get

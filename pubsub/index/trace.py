@@ -14,7 +14,7 @@ class Branch(NamedTuple):
     """An event and the events that it caused, in log order."""
 
     event: Event
-    children: list["Branch"]
+    children: list[Branch]
 
 
 class Line(NamedTuple):

@@ -90,7 +90,7 @@ def find(
 
     `handlers` submit their events as jobs, whose order key is HANDLER:KEY.
     """
-    common = {"groups": json.dumps(list(group_ids)), "last_id": last_id}
+    common: dict[str, str | int] = {"groups": json.dumps(list(group_ids)), "last_id": last_id}
     with ExitStack() as cursors:
         streams = []
         for query in _queries(text, handlers):

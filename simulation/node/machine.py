@@ -430,7 +430,7 @@ def _close_node(node: Node) -> None:
 def _close(close: Callable[[], None]) -> None:
     try:
         close()
-    except (apsw.Error, StorageFailed, OSError, ProcessKilled):
+    except apsw.Error, StorageFailed, OSError, ProcessKilled:
         pass  # a node that stopped cleanly has closed it already
 
 

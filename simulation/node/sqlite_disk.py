@@ -24,7 +24,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Buffer, Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 from pathlib import Path
@@ -458,7 +458,7 @@ class SimulatedFile(apsw.VFSFile):
         self._disk.refuse_if_dead(self._incarnation)
         return super().xRead(amount, offset)
 
-    def xWrite(self, data: bytes, offset: int) -> None:
+    def xWrite(self, data: Buffer, offset: int) -> None:
         with self._disk.call("write", self._incarnation):
             written = bytes(data)  # the buffer is SQLite's own, and gone after the call
             growth = max(offset + len(written) - self.state.stamp[0], 0)

@@ -95,7 +95,7 @@ def _needed_globals(cls: type, body: CodeType) -> set[str] | None:
         return in_methods
     if not _is_stateless_record(cls, body):
         return None
-    # Since Python 3.14, annotations that are not quoted are nested code, like methods.
+    # Annotations that are not quoted are nested code, like methods.
     quoted = " ".join(each for each in annotations_of(cls).values() if isinstance(each, str))
     loaded = _names_in(body, "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
     in_fields = {*loaded, *re.findall(r"\w+", quoted)}

@@ -51,7 +51,7 @@ DELETE FROM message_ids WHERE elapsed_ms <= :forgotten_ms;
 def _skip(apply: Apply, ms: int, renewed: str) -> int:
     """Bring forward the times on the elapsed clock that no live client would have renewed."""
     forgotten_ms = apply.elapsed_ms - MESSAGE_ID_WINDOW_MS
-    values = {"ms": ms, "renewed": renewed, "forgotten_ms": forgotten_ms}
+    values: dict[str, str | int] = {"ms": ms, "renewed": renewed, "forgotten_ms": forgotten_ms}
     apply.connection.execute(_SKIP_SQL, values)
     return 0
 
@@ -145,7 +145,7 @@ class TimeSkipper:
             try:
                 with run.site.scheduler.on_host(leader.name):
                     await leader.client.submit(SKIP, [ms, json.dumps(run.renewed_leases())])
-            except (Unavailable, ProcessKilled):
+            except Unavailable, ProcessKilled:
                 return False
         run.observer.true_time.slept_ms += ms
         run.skipped_s += ms / 1000

@@ -45,14 +45,9 @@ class Asyncio:
         await asyncio.sleep(seconds)
 
     async def move_on_after(self, seconds: float, body: Branch) -> None:
-        task = asyncio.current_task()
         with suppress(TimeoutError):
-            # In Python 3.11.2, `timeout` does not work once a task group has failed in this task.
-            if task is not None and task.cancelling():
-                await asyncio.wait_for(body(), seconds)
-            else:
-                async with asyncio.timeout(seconds):
-                    await body()
+            async with asyncio.timeout(seconds):
+                await body()
 
     async def run_branches(self, kind: str, branches: list[Branch]) -> None:
         if kind == "gather":

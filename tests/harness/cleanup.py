@@ -27,7 +27,7 @@ def kill_at_exit(pid: int) -> None:
     for group in [*_pipes]:
         try:
             os.killpg(group, 0)
-        except (ProcessLookupError, PermissionError):  # it has exited
+        except ProcessLookupError, PermissionError:  # it has exited
             _close_pipe(group)
     _pipes[pid] = os.pipe()
     for end in _pipes[pid]:

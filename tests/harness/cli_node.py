@@ -116,7 +116,7 @@ def running_node(
         assert not thread.is_alive()
 
 
-def _serve(config: NodeConfig, handles: "queue.Queue[Any]") -> None:
+def _serve(config: NodeConfig, handles: queue.Queue[Any]) -> None:
     async def main() -> None:
         async with trio.open_nursery() as nursery:
             ports = RealPorts(nursery)

@@ -132,7 +132,7 @@ class Relay:
                     await target.send_all(data)
                 if self.bytes_per_s is not None:
                     await trio.sleep(len(data) / self.bytes_per_s)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass
         both.cancel()
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import fcntl
 import subprocess
+import sys
 import tempfile
+import tomllib
 from pathlib import Path
 from typing import Final
 
@@ -23,8 +25,11 @@ COMMITS: Final = {
 }
 """Releases 0.2.0 to 0.8.0, by their entry version."""
 ENTRY_VERSION: Final = max(COMMITS)
-CACHE: Final = ROOT / ".pytest_cache" / "releases"
+CACHE: Final = ROOT / ".pytest_cache" / "releases" / sys.implementation.cache_tag
 """All tests share one copy of a release, so that its bytecode is compiled once."""
+OWN_LIBRARIES: Final = ("apsw", "typer")
+"""A release gets its own versions of these: it uses Typer's private names, and during an upgrade
+its nodes have another SQLite than their peers."""
 
 
 def previous_release(folder: Path, entry_version: int = ENTRY_VERSION) -> dict[str, str]:
@@ -65,4 +70,13 @@ def _extract(commit: str) -> Path:
         raise UnknownCommit(f"commit {commit[:8]} lacks one of {', '.join(packages)}")
     folder = Path(tempfile.mkdtemp(dir=CACHE))
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
+    _install_libraries(commit, folder)
     return folder
+
+
+def _install_libraries(commit: str, folder: Path) -> None:
+    project = subprocess.check_output(["git", "show", f"{commit}:pyproject.toml"], cwd=ROOT)
+    required = tomllib.loads(project.decode())["project"]["dependencies"]
+    libraries = [each for each in required if each.startswith(OWN_LIBRARIES)]
+    install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", folder]
+    subprocess.run([*install, *libraries], check=True)

@@ -28,7 +28,7 @@ def children_of(pid: int) -> list[int]:
             try:
                 parent = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
                 command = (entry / "cmdline").read_text()
-            except (OSError, IndexError):
+            except OSError, IndexError:
                 continue
             if parent == pid and "host_main" in command:
                 found.append(int(entry.name))

@@ -412,7 +412,7 @@ def live_processes() -> dict[int, int]:
     for file in Path("/proc").glob("[0-9]*/stat"):
         try:
             state, _, group, *_ = file.read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         if state != "Z":
             found[int(file.parent.name)] = int(group)

@@ -87,5 +87,5 @@ def _timeout_message(
 def _source(condition: Callable[[], object]) -> str:
     try:
         return inspect.getsource(condition).strip()
-    except (OSError, TypeError):  # a built-in or a partial has no source
+    except OSError, TypeError:  # a built-in or a partial has no source
         return repr(condition)

@@ -42,7 +42,7 @@ class Run:
 class Node:
     """A node that can be started, stopped, cut off and killed."""
 
-    def __init__(self, fleet: "Fleet", name: str) -> None:
+    def __init__(self, fleet: Fleet, name: str) -> None:
         self.fleet = fleet
         self.name = name
         self.port = FakePort(fleet.cluster, name, seed=len(fleet.nodes))

@@ -38,7 +38,7 @@ class Surface:
         return "".join(lines)
 
     @classmethod
-    def parse(cls, text: str) -> "Surface":
+    def parse(cls, text: str) -> Surface:
         surface = cls()
         for line in text.splitlines():
             subject, _, items = line.rpartition(" =>")
@@ -55,7 +55,7 @@ def find_breaks(released: Surface, current: Surface) -> Iterator[str]:
             yield f"{subject}: removed"
             continue
         kept = len(new.ordered) >= len(old.ordered)
-        if not (kept and all(map(_is_compatible, old.ordered, new.ordered))):
+        if not (kept and all(map(_is_compatible, old.ordered, new.ordered, strict=False))):
             yield f"{subject}: was {' '.join(old.ordered)}, is {' '.join(new.ordered)}"
         new_items = [*new.ordered, *new.unordered]
         for item in sorted(old.unordered):

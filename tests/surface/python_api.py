@@ -8,6 +8,7 @@ import inspect
 import re
 import sys
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from typing import Any
 
@@ -90,7 +91,7 @@ class _Walker:
         name = self._exported.get(cls, cls.__name__)
         members = {*_attributes(cls)}
         for base in filter(_is_ours, cls.__mro__):
-            for field, annotation in vars(base).get("__annotations__", {}).items():
+            for field, annotation in get_annotations(base, format=Format.FORWARDREF).items():
                 if not field.startswith("_"):
                     members.add(field)
                     self._follow(annotation, base.__module__)

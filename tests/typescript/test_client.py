@@ -46,7 +46,7 @@ def run(folder: Path, *command: str | Path, **variables: str) -> str:
 def install(folder: Path) -> Path:
     """Pack a fresh copy, and compile the tests in a project that has installed the result."""
     if shutil.which("npm") is None and not os.environ.get("CI"):
-        pytest.skip("install Node.js 20 or newer, with npm")
+        pytest.skip("install Node.js 26 or newer, with npm")
     source, project = folder / "source", folder / "project"
     shutil.copytree(PACKAGE, source, ignore=shutil.ignore_patterns("node_modules", "dist"))
     archive = run(source, "npm", "pack").splitlines()[-1]

@@ -46,6 +46,6 @@ def _is_own(backend: TremulaBackend, queue: str, job_id: int) -> bool:
         if decode_payload(job["payload"]).get("backend") != backend.alias:
             return False
         load_task(job["name"])
-    except (Rejected, ImportError, TypeError, ValueError):  # it is gone, or not a task of ours
+    except Rejected, ImportError, TypeError, ValueError:  # it is gone, or not a task of ours
         return False
     return True

@@ -229,7 +229,7 @@ def _data_members(event: CloudEvent) -> dict[str, Any]:
             if content_type is None and isinstance(value, str):
                 return {"datacontenttype": JSON_TYPE, "data": value}  # avoid reading it as text
             return {"data": value}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass  # not JSON, or it cannot be serialized as JSON again
     if content_type is None:
         return {"data": text}
@@ -267,7 +267,7 @@ def _rfc_3339(time: str) -> str:
         moment = datetime.fromisoformat(iso)
         if moment.tzinfo is not None:
             return iso if _TIME.fullmatch(iso) else moment.astimezone(UTC).isoformat()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         wanted = "an RFC 3339 timestamp like 2026-01-31T12:00:00Z"
         raise InvalidCloudEvent(f"time: expected {wanted}, got {quote_with_cause(time)}") from None
     example = moment.isoformat()
@@ -282,7 +282,7 @@ def _headers(value: object) -> dict[str, str]:
         return {}
     try:
         headers = json.loads(value) if isinstance(value, str) else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         headers = None
     if not isinstance(headers, dict) or not all(isinstance(text, str) for text in headers.values()):
         raise InvalidCloudEvent("headers: expected a JSON object of strings")
@@ -302,14 +302,14 @@ def _message_id(event: CloudEvent) -> str:
 def _from_base64(encoded: object) -> bytes:
     try:
         return base64.b64decode(encoded if isinstance(encoded, str) else "?", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise InvalidCloudEvent("data_base64: expected base64") from None
 
 
 def _from_json(value: object) -> bytes:
     try:
         text = exact_json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidCloudEvent("data: not valid JSON, or nested too deeply") from None
     return _encoded(text, "data")
 

@@ -32,7 +32,7 @@ class KeyChange(NamedTuple):
     failures: int  # how often in a row the hook has failed for this key
 
     @classmethod
-    def of(cls, data: tuple[object, ...]) -> "KeyChange":
+    def of(cls, data: tuple[object, ...]) -> KeyChange:
         """Read an event's data, without the fields of newer releases."""
         return cls._make(data[: len(cls._fields)])
 
@@ -50,10 +50,10 @@ class KeyChange(NamedTuple):
         """Return whether the key is unchanged since. The revision of an absent key is 0."""
         return stored_revision == (0 if self.is_removal else self.revision)
 
-    def without_old(self) -> "KeyChange":
+    def without_old(self) -> KeyChange:
         """Return the change for a hook to which the key is new."""
         return self._replace(old_revision=0, old_value=None)
 
-    def without_values(self) -> "KeyChange":
+    def without_values(self) -> KeyChange:
         """Return the change as the log keeps it after an erasure, or under a capture rule."""
         return self._replace(value=None, old_value=None)

@@ -54,6 +54,6 @@ class OutputData(NamedTuple):
     ancestors: Sequence[int]
 
     @classmethod
-    def of(cls, data: tuple[object, ...]) -> "OutputData":
+    def of(cls, data: tuple[object, ...]) -> OutputData:
         """Ignore the fields of newer releases."""
         return cls._make(data[: len(cls._fields)])

@@ -98,7 +98,7 @@ def decode_content(body: bytes, content_type: str | None) -> Any:
         try:
             parsed = _DECODER.decode(decoded.removeprefix("\ufeff"))
             return parsed if zoned_json.without_suffixes(body) == body else zoned_json.loads(body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pass  # it is plain text
     return decoded
 
@@ -240,7 +240,7 @@ def _triggered(event: Event, loads: Callable[[str], Any] = json.loads) -> Payloa
     if event.data[PublishedData.CONTENT_TYPE] == cloudevents.JSON_TYPE:
         try:
             given = loads(given)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pass  # present it as a string
     return {"topic": headers[TRIGGERED_TOPIC_HEADER], "key": event.key, "payload": given}
 

@@ -262,7 +262,7 @@ def _distance_max(left: str, right: str) -> int:
 def _without_common_ends(left: str, right: str) -> tuple[str, str]:
     """Remove the common prefix and suffix, which do not change the edit distance."""
     for _ in range(2):
-        common = sum(takewhile(bool, map(eq, left, right)))
+        common = sum(takewhile(bool, map(eq, left, right, strict=False)))
         left, right = left[common:][::-1], right[common:][::-1]
     return left, right
 

@@ -60,7 +60,7 @@ class Retries(NamedTuple):
             return attempt >= self.max_attempts
         return failing_ms >= self.retry_for_ms
 
-    def with_options(self, options: Mapping[str, Any]) -> "Retries":
+    def with_options(self, options: Mapping[str, Any]) -> Retries:
         """Replace these defaults with the options of a job or a hook. None counts as not given."""
         given = {name: value for name, value in options.items() if value is not None}
         return Retries(

@@ -10,7 +10,7 @@ import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from types import MethodType
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -23,7 +23,6 @@ from tremula.jobs.parameters import is_decorated
 from tremula.jobs.periodic import NO_SCHEDULES, Schedule, Schedules, encode_schedules
 from tremula.jobs.retention import KEEP, parse_keep
 from tremula.jobs.routes import is_pattern
-from tremula.lazy_imports import cached_property
 
 Key = TypeVar("Key")
 
@@ -68,7 +67,7 @@ def encode_defaults(options: Mapping[str, Any]) -> str:
     """
     try:
         defaults = check_default_options(options)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return "{}"  # The decorator has reported it.
     defaults.pop("timeout_ms", None)
     if "tags" in defaults:

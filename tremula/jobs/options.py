@@ -232,6 +232,6 @@ def _wall_ms(at: object) -> int:
         moment = parse_timestamp(at) if isinstance(at, str) else at
         assert isinstance(moment, datetime)
         return int(moment.timestamp() * 1_000)
-    except (AssertionError, ValueError, OverflowError, OSError):
+    except AssertionError, ValueError, OverflowError, OSError:
         wanted = "a datetime or a string like 2027-01-15T09:00"
         raise ValueError(f"at: expected {wanted}, got {quote_with_cause(at)}") from None

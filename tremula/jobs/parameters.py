@@ -39,7 +39,7 @@ def split_parameters(function: Callable[..., Any], injected: Injected) -> Parame
     declared = () if callable(injected) else injected
     try:
         parameters = list(signature_of(function).parameters.values())
-    except (TypeError, ValueError):  # it has no signature
+    except TypeError, ValueError:  # it has no signature
         parameters = []
     parameters = list(dropwhile(lambda each: each.name in declared, parameters))
     if not parameters:

@@ -99,6 +99,6 @@ def _timing(schedule: Schedule, default_zone: str) -> dict[str, Any]:
         return {"cron": when, **timing}
     try:
         return {"every_ms": in_ms("when", when, None), **timing}
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         expected = 'a cron expression like "30 2 * * *", or an interval like "10m"'
         raise ValueError(f"expected {expected}, got {when!r}") from None

@@ -20,7 +20,7 @@ def derive_key(name: str, payload: bytes) -> str:
         try:
             value = _DECODER.decode(payload.decode())
             payload = exact_json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pass  # It is not valid JSON.
     return key_of_bytes(name, zoned_json.without_escapes(payload))
 

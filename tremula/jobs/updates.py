@@ -77,7 +77,7 @@ class UpdateReader:
             return [*updates, Update("end", event.type)]
         try:
             return updates + self._decode(event)
-        except (ValueError, RecursionError):  # its data was erased or redacted
+        except ValueError, RecursionError:  # its data was erased or redacted
             return [GAP]
 
     def _decode(self, event: OutputData) -> list[Update]:

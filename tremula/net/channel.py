@@ -102,7 +102,7 @@ class TcpChannel:
         """Return the bytes that have arrived, which may be none."""
         try:
             data = self._socket.recv(RECEIVE_BYTES)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return b""
         except OSError as error:
             self._fail("receive", error)
@@ -118,7 +118,7 @@ class TcpChannel:
         if not self._pending:
             try:
                 sent = self._socket.send(data)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 sent = 0
             except OSError as error:
                 self._fail("send", error)
@@ -138,7 +138,7 @@ class TcpChannel:
             return
         try:
             del self._pending[: self._socket.send(self._pending)]
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             pass
         except OSError as error:
             self._fail("send", error)

@@ -75,18 +75,8 @@ def identify(tls: ssl.SSLObject) -> Subject | None:
     """Return the subject of the other side of a completed handshake, with its key ids."""
     if (subject := subject_of(tls.getpeercert())) is None:
         return None
-    chain = _verified_chain(tls)
+    chain = tls.get_verified_chain()  # from the peer's certificate to the CA's
     return replace(subject, key_id=key_id_of(chain[0]), authority=key_id_of(chain[-1]))
-
-
-def _verified_chain(tls: ssl.SSLObject) -> list[bytes]:
-    """Return the certificates from the peer's to the CA's, in DER."""
-    # The public method exists from Python 3.13; 3.11 and 3.12 have only the private one.
-    source: Any = tls if hasattr(tls, "get_verified_chain") else getattr(tls, "_sslobj", None)
-    return [
-        each if isinstance(each, bytes) else ssl.PEM_cert_to_DER_cert(each.public_bytes())
-        for each in source.get_verified_chain() or ()
-    ]
 
 
 def unverified_hosts(tls: ssl.SSLObject) -> list[str] | None:
@@ -98,7 +88,7 @@ def unverified_hosts(tls: ssl.SSLObject) -> list[str] | None:
             str(ip_address(name)) if kind == "IP Address" else str(name)
             for kind, name in fields.get("subjectAltName", ())
         ]
-    except (AttributeError, TypeError, ValueError, ssl.SSLError):
+    except AttributeError, TypeError, ValueError, ssl.SSLError:
         return None
 
 

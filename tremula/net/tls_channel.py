@@ -92,7 +92,7 @@ class TlsChannel(Generic[Tcp]):
             return
         try:
             self._tls.unwrap()
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             pass  # We do not wait for the peer's close_notify.
         self._flush()
         self.tcp.close(reason)

@@ -69,7 +69,7 @@ class Database:
             if self.dialect == "sqlite":
                 return self._connect_sqlite(may_create)
             return self._connect_mysql() if self.dialect == "mysql" else self._connect_postgres()
-        except (self.driver.ProgrammingError, TypeError, ValueError):
+        except self.driver.ProgrammingError, TypeError, ValueError:
             raise OutboxError(f"{INVALID_URL}, and valid values for its options") from None
         except (self.driver.Error, OSError, RuntimeError) as error:
             raise self.explain(error, "check the URL, and that the database is running") from None

@@ -110,7 +110,7 @@ class OutboxIdentity:
         try:
             with lock as held:
                 self.take_new_name(held, _record(self.name, _RETIRED))
-        except (LockTimeout, Replaced):
+        except LockTimeout, Replaced:
             raise OutboxError("the original database has an active relay; stop it first") from None
 
     def adopt_as_new(self) -> None:
@@ -135,7 +135,7 @@ class OutboxIdentity:
         try:
             fields = json.loads(entry.value or b"")
             return OutboxOrigin(*[str(fields[name]) for name in OutboxOrigin._fields])
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             raise OutboxError(f"another program has overwritten {key}; delete it") from None
 
 

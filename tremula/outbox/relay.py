@@ -136,7 +136,7 @@ class Relay:
             try:
                 with RelayTable(self._url) as table:
                     return self._relay(table, once)
-            except (Replaced, LockLost):
+            except Replaced, LockLost:
                 log.warning("this relay is no longer active")
             except (OutboxError, TremulaError) as error:
                 if once or isinstance(error, Closed):

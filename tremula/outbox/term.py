@@ -80,7 +80,7 @@ class RelayTerm:
             entry = self._client.get(key)
             try:
                 self._delete(msgpack.unpackb(entry.value) if entry else [])
-            except (LookupError, TypeError, ValueError):
+            except LookupError, TypeError, ValueError:
                 raise OutboxError(f"another program has overwritten {key}; delete it") from None
         self._table.resume_postponed()
 

@@ -54,7 +54,7 @@ def commits_immediately(connection: Any) -> bool:
             has_begun = connection.server_status & _MYSQL_IN_TRANSACTION
             return bool(connection.get_autocommit() and not has_begun)
         case "sqlite3" | "aiosqlite":
-            is_autocommit = getattr(connection, "autocommit", None) is True  # since Python 3.12
+            is_autocommit = getattr(connection, "autocommit", None) is True  # not in aiosqlite
             is_manual = is_autocommit or connection.isolation_level is None
             return is_manual and not connection.in_transaction
     return False

@@ -12,7 +12,6 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from functools import partial
 from typing import Any, Final
 
 from tremula.private_names import require, unsupported
@@ -34,8 +33,6 @@ def _referenced_by(callback: Any) -> list[object]:
         return [owner._parent_task]  # type: ignore[attr-defined]
     if owner is not None:  # a task that awaits it
         return [owner]
-    if isinstance(callback, partial):  # `wait_for` of Python 3.11
-        return list(callback.args)
     if getattr(callback, "__module__", None) == "asyncio.tasks":  # `gather`, `wait` and `shield`
         cells = zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True)
         return [cell.cell_contents for name, cell in cells if name in ("outer", "waiter")]

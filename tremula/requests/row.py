@@ -160,7 +160,6 @@ class Request(_Columns):
     @property
     def argument_names(self) -> tuple[str, ...]:
         """The names of `arguments`, without the cost of importing their types."""
-        # Not cached: a client's forked child could inherit the lock of Python 3.11's cache.
         code = self._declaration.__code__
         return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
 

@@ -347,5 +347,5 @@ def _is_ready(http_port: int) -> bool:
             connection.request("GET", "/readyz")
             with connection.getresponse() as response:
                 return response.status == 200
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False

@@ -1,29 +1,18 @@
 """Inspect a user's code, whose annotations may name classes that only type checkers import.
 
-Python 3.14 evaluates all annotations of a function or class when one is read. Here an unknown name
+Python evaluates all annotations of a function or class when one is read. Here an unknown name
 stays a forward reference, so that it matters only where a value needs that type.
 """
 
 import inspect
-import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, get_annotations
 
-    def signature_of(function: Callable[..., Any], *, unwrap: bool = True) -> inspect.Signature:
-        return inspect.signature(
-            function, follow_wrapped=unwrap, annotation_format=Format.FORWARDREF
-        )
+def signature_of(function: Callable[..., Any], *, unwrap: bool = True) -> inspect.Signature:
+    return inspect.signature(function, follow_wrapped=unwrap, annotation_format=Format.FORWARDREF)
 
-    def annotations_of(owner: Any) -> Mapping[str, Any]:
-        return get_annotations(owner, format=Format.FORWARDREF)
 
-else:
-
-    def signature_of(function: Callable[..., Any], *, unwrap: bool = True) -> inspect.Signature:
-        return inspect.signature(function, follow_wrapped=unwrap)
-
-    def annotations_of(owner: Any) -> Mapping[str, Any]:
-        return getattr(owner, "__annotations__", {})
+def annotations_of(owner: Any) -> Mapping[str, Any]:
+    return get_annotations(owner, format=Format.FORWARDREF)

@@ -280,7 +280,7 @@ class StepCall(JournaledCall):
         token = CURRENT_STEP.set(step)
         try:
             return await self.attempt.runtime.run_step(running)
-        except (TimeoutError, StepStopped):
+        except TimeoutError, StepStopped:
             if running.thread is not None and not running.is_cooperative:
                 running.thread.stop()
             self.attempt.left_steps.add(self.name, running)

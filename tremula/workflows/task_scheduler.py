@@ -57,8 +57,8 @@ TIMER_ROUNDS: Final = 8  # in which a timer cancels a call, also through `wait_f
 TIMER_HOLD_S: Final = 5.0  # how long an idle run stays in memory for a timer that is not durable
 UNWIND_S: Final = 1.0  # after which a function that has not unwound is cancelled
 DISCARDED_WARNING: Final = (
-    "the hook has committed, but a cancelled gather or wait_for may discard its result. Pass"
-    " timeout= to run.call, or note the result in the task that makes the call"
+    "the hook has committed, but a cancelled gather may discard its result. Pass timeout= to"
+    " run.call, or note the result in the task that makes the call"
 )
 TIMER_WARNING: Final = (
     "this timer of asyncio or trio is not recorded: it does not wake a suspended run, and each"

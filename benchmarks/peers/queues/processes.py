@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -33,7 +34,8 @@ class StartTimes:
     """The start times of jobs. Each job appends its own to an in-memory file."""
 
     def __enter__(self) -> Self:
-        self._file = os.memfd_create("starts")
+        with tempfile.TemporaryFile(dir="/dev/shm") as scratch:
+            self._file = os.dup(scratch.fileno())
         return self
 
     def __exit__(

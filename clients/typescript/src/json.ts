@@ -1,16 +1,9 @@
-/**
- * JSON with exact integers. Node 20 has neither `JSON.rawJSON` nor the source text in revivers, so
- * a large integer passes through the built-in functions as a string with a random mark.
- */
+/** JSON with exact integers. */
 
-import { randomUUID } from "node:crypto";
 import { types } from "node:util";
 import { DefiniteError, malformed, messageOf } from "./errors.js";
 import { isEssential, lossIn } from "./losses.js";
 
-const MARK = randomUUID();
-const MARKED = new RegExp(`"${MARK}([^"]+)"`, "g");
-const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 // Python's typed times have a zone suffix, which `new Date` rejects. Its bracket is escaped.
 const ZONED_TIME = /("\d[\dT:.+-]{7,})\\u005b[^"\\]*\]"/g;
 
@@ -19,13 +12,9 @@ type OnLoss = (loss: TypeError) => void;
 /** Like `JSON.parse`, but an integer that a number cannot hold exactly becomes a bigint. */
 export function parseJson<T = unknown>(text: string): T {
   if (text.includes("\\u005b")) text = text.replace(ZONED_TIME, '$1"');
-  const rounded = JSON.parse(text); // Also keeps invalid text away from the pattern.
-  if (!/\d{16}/.test(text)) return rounded;
-  const marked = text.replace(STRING_OR_NUMBER, (token) =>
-    /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${MARK}${token}"` : token,
-  );
-  return JSON.parse(marked, (_, value) =>
-    typeof value === "string" && value.startsWith(MARK) ? BigInt(value.slice(MARK.length)) : value,
+  if (!/\d{16}/.test(text)) return JSON.parse(text); // A reviver is slow.
+  return JSON.parse(text, (_, value, { source = "" }) =>
+    !Number.isSafeInteger(value) && /^-?\d+$/.test(source) ? BigInt(source) : value,
   );
 }
 
@@ -38,17 +27,17 @@ export function stringifyJson(value: unknown): string {
 export function stringify(value: unknown, onLoss?: OnLoss): string {
   try {
     const text = JSON.stringify(value, function (name, item) {
-      return mark(this, name, item, onLoss);
+      return replace(this, name, item, onLoss);
     });
     if (text === undefined) throw new TypeError(`its type is ${typeof value}`);
-    return text.replace(MARKED, "$1");
+    return text;
   } catch (error) {
     if (error instanceof DefiniteError) throw error;
     throw malformed(`the value cannot be stored as JSON: ${messageOf(error)}`, { cause: error });
   }
 }
 
-function mark(
+function replace(
   holder: Record<string, unknown>,
   name: string,
   value: unknown,
@@ -56,9 +45,9 @@ function mark(
 ): unknown {
   const original = holder[name]; // `value` is the result of its `toJSON`
   // Some programs define `BigInt.prototype.toJSON`.
-  if (typeof original === "bigint") return MARK + original;
+  if (typeof original === "bigint") return JSON.rawJSON(String(original));
   if (typeof value === "object" && types.isBoxedPrimitive(value)) value = value!.valueOf();
-  if (typeof value === "bigint") return MARK + value;
+  if (typeof value === "bigint") return JSON.rawJSON(String(value));
   const loss = value === null && types.isDate(original) ? "an invalid Date" : lossIn(value, holder);
   if (loss) {
     const error = new TypeError(`${name ? `"${name}"` : "it"} is ${loss}`);
@@ -67,5 +56,5 @@ function mark(
   }
   if (typeof value !== "number" || Math.abs(value) <= Number.MAX_SAFE_INTEGER) return value;
   // It may have been rounded. In this notation it is read back as a number, and refused as an id.
-  return MARK + value.toExponential();
+  return JSON.rawJSON(value.toExponential());
 }

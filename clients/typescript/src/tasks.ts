@@ -23,7 +23,7 @@ export function after(delayMs: number, callback: () => void): () => void {
   return () => cancel();
 }
 
-/** An AbortController that follows other signals. `AbortSignal.any` leaks memory in Node 20. */
+/** An AbortController that follows other signals and a timer, until it is closed. */
 export class Scope extends AbortController {
   readonly #unregister: Array<() => void>;
   #cancelTimer = () => {};

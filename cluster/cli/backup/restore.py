@@ -156,7 +156,7 @@ def _storage_errors(path: Path) -> Iterator[None]:
         raise Failure(f"{error.filename or path}: {error.strerror}", hint=hint) from None
 
 
-def _plan(config: "NodeConfig", margin: int | None, paused: bool) -> "RecoveryPlan":
+def _plan(config: NodeConfig, margin: int | None, paused: bool) -> RecoveryPlan:
     from cluster.core.members.peering import own_address
     from cluster.core.storage.recovery import RecoveryPlan
 
@@ -164,7 +164,7 @@ def _plan(config: "NodeConfig", margin: int | None, paused: bool) -> "RecoveryPl
     return RecoveryPlan(str(own_address(config)), os.urandom(8).hex(), now_ms, margin, paused)
 
 
-def _report(out: Output, config: "NodeConfig", done: "Recovered", summary: str) -> None:
+def _report(out: Output, config: NodeConfig, done: Recovered, summary: str) -> None:
     """Print the new cluster, what came back with it, and the next steps."""
     name = config.node.name
 
@@ -191,7 +191,7 @@ def _report(out: Output, config: "NodeConfig", done: "Recovered", summary: str) 
     out.show({**fields, "dropped_dead_letters": done.dropped_dead_letters}, print_text)
 
 
-def _recovery_warning(source: "RecoverySource") -> str:
+def _recovery_warning(source: RecoverySource) -> str:
     text = (
         f"{source.node} will start a new cluster from its state at {show_time(source.wall_ms)} "
         f"(about revision {source.revision}). Later writes on other nodes will be lost."

@@ -153,7 +153,7 @@ class Output:
         _write_line(sys.stderr, json_output.dumps(value))
 
 
-def progress_console() -> "Console":
+def progress_console() -> Console:
     """Return a console on standard error for a progress display. It escapes nothing, so do not let
     the display redirect standard output to it."""
     from rich.console import Console

@@ -24,7 +24,7 @@ def parse_time(text: str, now_ms: int | None = None, *, is_end: bool = False) ->
     try:
         iso = to_iso(text)
         return max(0, _end_of_day(iso) if is_end else wall_ms_of(datetime.fromisoformat(iso)))
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return None
 
 

@@ -129,7 +129,7 @@ def _wall_ms(text: str) -> int:
 
     try:
         return max(0, int(parse_timestamp(text).timestamp() * 1_000))
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise typer.BadParameter(
             f"--at: expected a time like 2026-01-31T12:00, got {quote_with_cause(text)};"
             " for a delay, use --delay"
@@ -142,7 +142,7 @@ def content_type_of(data: bytes) -> str:
         exact_json.loads(data.decode())
     except UnicodeDecodeError:
         return "application/octet-stream"
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "text/plain; charset=utf-8"
     return "application/json"
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, get_args
+from typing import Any, Final
 
 from typer import BadParameter
 from typer._coercion import RuntimeParam, build_runtime_param
@@ -31,9 +31,8 @@ class _Converter(RuntimeParam):
     """The conversion of one parameter's values."""
 
     def _coerce_value(self, value: Any, param: _TyperParameter, ctx: Any) -> Any:
-        is_list = param.type_descriptor.is_list
-        kind = get_args(self.annotation)[0] if is_list else self.annotation
-        read = self.parameter_info.parser or _READERS.get(kind)
+        is_list = param.type_descriptor.is_variadic
+        read = self.parameter_info.parser or _READERS.get(param.type_descriptor.item_type)
         if read is None:
             return build_runtime_param(param.type_descriptor).coerce(value, param, ctx)
         try:

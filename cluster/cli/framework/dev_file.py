@@ -56,7 +56,7 @@ def read_dev_file(path: Path) -> DevCluster | None:
     try:
         cluster = DevCluster(**json.loads(path.read_text()))
         os.kill(cluster.pid, 0)
-    except (OSError, ValueError, TypeError):  # also if another user's process has reused the ID
+    except OSError, ValueError, TypeError:  # also if another user's process has reused the ID
         return None
     return cluster
 

@@ -32,7 +32,7 @@ def note_next_page(
         out.note(f"there may be more; continue with --after {rows[-1][field]}")
 
 
-async def take(results: AsyncGenerator[Any, None], limit: int | None) -> tuple[list[Any], bool]:
+async def take(results: AsyncGenerator[Any], limit: int | None) -> tuple[list[Any], bool]:
     """Return the first `limit` results, and whether there are more."""
     found: list[Any] = []
     async with aclosing(results):

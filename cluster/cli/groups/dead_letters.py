@@ -92,7 +92,7 @@ async def _list(
         cli.out.note(f'group "{group}" has no dead letters')
 
 
-async def _list_errors(cli: Cli, group: str, letters: AsyncGenerator[dict[str, Any], None]) -> None:
+async def _list_errors(cli: Cli, group: str, letters: AsyncGenerator[dict[str, Any]]) -> None:
     """Count dead letters by error. Errors that differ only in numbers count as one."""
     errors: dict[str, dict[str, Any]] = {}
     async for letter in letters:
@@ -294,7 +294,7 @@ async def _export(
     cli.out.note(f"{number} dead letters")
 
 
-async def _iter_dead_letters(client: Client, group: str) -> AsyncGenerator[dict[str, Any], None]:
+async def _iter_dead_letters(client: Client, group: str) -> AsyncGenerator[dict[str, Any]]:
     """Yield all dead letters of a group, page by page."""
     after = 0
     while page := await client.group(group).dead_letters(after):

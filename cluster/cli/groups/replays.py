@@ -148,7 +148,7 @@ async def check_retained(
     requested = first if start.isdigit() else max(1, first - 1)
     try:
         kept = await client.request("events.kept", [requested, wanted])
-    except (UnknownRequest, HistoryChanged, Forbidden):
+    except UnknownRequest, HistoryChanged, Forbidden:
         return  # an older node, a revision that a restore skipped, or a token for some keys only
     if kept <= requested:
         return

@@ -85,7 +85,7 @@ async def _cancel(
 
 async def _pages(
     client: Client, handler: str, key: str | None, topic: str | None, stuck: bool
-) -> AsyncGenerator[list[Timer], None]:
+) -> AsyncGenerator[list[Timer]]:
     """Yield the selected timers of each page."""
     after = None
     while True:

@@ -45,7 +45,7 @@ def _by_line(chunks: Iterator[str]) -> Iterator[Document]:
             raise BadRecord(number, _reason(error)) from None
 
 
-def _multiline_values(text: "TextCursor") -> Iterator[Document]:
+def _multiline_values(text: TextCursor) -> Iterator[Document]:
     """Yield the items of one array, or else consecutive values up to the end of the text."""
     for _ in text.items("]") if text.consume("[") else iter(text.peek, ""):
         yield text.value()

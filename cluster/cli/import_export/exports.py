@@ -113,7 +113,7 @@ def _source(text: TextCursor) -> tuple[str | None, int | None]:
 def _decoded(text: object) -> bytes | None:
     try:
         return base64.b64decode(text, validate=True)  # type: ignore[arg-type]  # or TypeError
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 

@@ -170,7 +170,7 @@ def _password(user: str | None, file: Path | None) -> str:
 
 
 async def _read(
-    cli: Cli, source: "EtcdSource", snapshot: "Snapshot", skip_invalid: bool, allow_writers: bool
+    cli: Cli, source: EtcdSource, snapshot: Snapshot, skip_invalid: bool, allow_writers: bool
 ) -> None:
     """Read the source, and refuse it if it is changing or cannot be stored."""
     await source.log_in()
@@ -191,7 +191,7 @@ async def _read(
             raise Failure(message, hint=hint)
 
 
-async def _compare(client: Client, snapshot: "Snapshot", overwrite: bool) -> None:
+async def _compare(client: Client, snapshot: Snapshot, overwrite: bool) -> None:
     """Refuse to replace keys, and drop those that an earlier run has imported."""
     conflicts = []
     async with aclosing(entries(client, "")) as existing:
@@ -207,7 +207,7 @@ async def _compare(client: Client, snapshot: "Snapshot", overwrite: bool) -> Non
         raise Failure(f"keys exist here with other values: {_examples(conflicts)}", hint=hint)
 
 
-async def _write(cli: Cli, client: Client, snapshot: "Snapshot") -> int:
+async def _write(cli: Cli, client: Client, snapshot: Snapshot) -> int:
     from cluster.cli.import_export.etcd.writer import raise_revision, write_snapshot
 
     await raise_revision(client, snapshot)
@@ -231,7 +231,7 @@ def _examples(texts: list[str]) -> str:
     return "; ".join(texts[:EXAMPLES_MAX]) + rest
 
 
-def _print_totals(cli: Cli, snapshot: "Snapshot", keys: int, revision: int) -> None:
+def _print_totals(cli: Cli, snapshot: Snapshot, keys: int, revision: int) -> None:
     if snapshot.problems:
         cli.out.note(f"warning: left out: {_examples(snapshot.problems)}", style="yellow")
     if snapshot.expired_keys:

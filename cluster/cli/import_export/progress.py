@@ -29,11 +29,11 @@ class ImportProgress:
     sent: int = 0  # no record at or after this one has ever been sent
     complete: bool = False
 
-    def matches_file(self, file: "ImportProgress") -> bool:
+    def matches_file(self, file: ImportProgress) -> bool:
         """Return whether the file still has the same size and modification time."""
         return (self.size_bytes, self.modified_ns) == (file.size_bytes, file.modified_ns)
 
-    def for_changed_file(self, file: "ImportProgress") -> "ImportProgress":
+    def for_changed_file(self, file: ImportProgress) -> ImportProgress:
         """Return this position with the file's current size and modification time."""
         return replace(file, written=self.written, digest=self.digest, sent=self.sent)
 
@@ -69,7 +69,7 @@ def resume(file: Path, cluster_id: str) -> ImportProgress:
         saved = ImportProgress(**fields)
     except FileNotFoundError:
         return start(file, cluster_id)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ProgressMismatch(f"{path} is not the state of an import") from None
     if saved.cluster_id != cluster_id and saved.complete:
         return start(file, cluster_id)

@@ -96,11 +96,10 @@ class Table:
     def _explain(self, error: csv.Error) -> str:
         """Name the text after a closing quote, which the csv module only calls unexpected."""
         separator = re.escape(self._separator)
-        # Atomic groups, because Python 3.11.2 (Debian 12) matches possessive groups incorrectly.
-        quoted = ' *+"(?>(?:[^"]+|"")*)"'
+        quoted = ' *+"(?:[^"]+|"")*+"'
         cell = f'(?:{quoted}| *+(?!")[^{separator}]*+)'
         # Skip the valid cells, and capture the text between a quoted cell and its separator.
-        found = re.match(f"(?>(?:{cell}{separator})*){quoted}([^{separator}\r\n]+)", self._row)
+        found = re.match(f"(?:{cell}{separator})*+{quoted}([^{separator}\r\n]+)", self._row)
         if found is None:
             return str(error)
         if found[1].isspace():

@@ -45,7 +45,7 @@ SEPARATORS: Final = {"comma": ",", "semicolon": ";", "tab": "\t", r"\t": "\t"}
 
 async def entries(
     client: Client, prefix: str, *, keys_only: bool = False, level: str = LINEARIZABLE
-) -> AsyncGenerator[Entry, None]:
+) -> AsyncGenerator[Entry]:
     """Yield all keys with a prefix, page by page."""
     start, end = prefix_range(prefix)
     after: str | None = None

@@ -162,7 +162,7 @@ def _parse_output(printed: bytes) -> object:
         return exact_json.loads(printed.decode())
     except UnicodeDecodeError:
         return printed
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return printed.decode().removesuffix("\n")
 
 

@@ -129,7 +129,7 @@ class ClusterStore(Store):
             try:
                 if known and await self.read(known) != known:
                     self.changed.set()
-            except (RenderError, TremulaError):
+            except RenderError, TremulaError:
                 self.changed.set()  # the render reports the error
 
 

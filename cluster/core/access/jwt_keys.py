@@ -184,9 +184,10 @@ def _parse_file(content: bytes, algorithm: str) -> Keys:
             return keys
         raise ValueError(_no_key("it", algorithm))
     try:
-        is_certificate = "BEGIN CERTIFICATE" in text
-        key = load_pem_x509_certificate(text.encode()).public_key() if is_certificate else text
-        return (PublicKey(jwt.get_algorithm_by_name(algorithm).prepare_key(key), is_only=True),)
+        key: Any = text
+        if "BEGIN CERTIFICATE" in text:
+            key = load_pem_x509_certificate(text.encode()).public_key()
+        return (PublicKey(jwt.Key.load(key, algorithm), is_only=True),)
     except _INVALID_KEY:
         raise ValueError(_no_key("it", algorithm)) from None
 
@@ -200,7 +201,8 @@ def _parse_jwks(document: dict[str, Any], algorithm: str) -> Keys:
     for member in members:
         if isinstance(member, dict) and member.get("use") != "enc":
             try:
-                keys.append(PublicKey(jwt.PyJWK(member, algorithm).key, member.get("kid")))
+                key = jwt.Key.load(jwt.PyJWK(member, algorithm).key, algorithm)
+                keys.append(PublicKey(key, member.get("kid")))
             except _INVALID_KEY:
                 continue
     return tuple(keys)

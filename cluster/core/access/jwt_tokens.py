@@ -55,7 +55,7 @@ class UnknownKey(JwtRefused):
 class PublicKey(NamedTuple):
     """A key that verifies signatures."""
 
-    key: Any
+    key: jwt.Key
     id: str | None = None
     is_only: bool = False  # from a PEM file, so it applies whatever `kid` a token has
 
@@ -75,7 +75,7 @@ class UnverifiedToken:
         """Raises JwtRefused."""
         try:
             parts = jwt.decode_complete(text, options={"verify_signature": False})
-        except (jwt.PyJWTError, RecursionError):
+        except jwt.PyJWTError, RecursionError:
             raise JwtRefused(Reason.FORMAT, "the token is not a signed JWT") from None
         self._text, self._config = text, config
         self._header, self._claims = parts["header"], parts["payload"]
@@ -115,7 +115,7 @@ class UnverifiedToken:
                 self._text, key.key, [config.algorithm], {"require": ["exp", "aud", "sub"]},
                 audience=config.audience, leeway=LEEWAY_S,
             )  # fmt: skip
-        except (jwt.InvalidSignatureError, jwt.InvalidKeyError):
+        except jwt.InvalidSignatureError, jwt.InvalidKeyError:
             return False
         except jwt.PyJWTError as error:
             raise self._refusal(error) from None

@@ -21,7 +21,7 @@ def read_token(directory: Path) -> str | None:
     """Return the directory's token, or None if it is missing or invalid."""
     try:
         token = (directory / FILE).read_text().strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return None
     return None if parse_token(token) is None else token
 

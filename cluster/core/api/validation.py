@@ -11,10 +11,9 @@ from collections.abc import Callable, Collection, Iterable
 from functools import cache, partial, reduce
 from operator import or_
 from types import UnionType
-from typing import Annotated, Any, Union, get_args, get_origin
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 from pydantic import BeforeValidator, TypeAdapter, ValidationError
-from typing_extensions import get_type_hints, is_typeddict
 
 from tremula.errors import LimitExceeded, Malformed
 from tremula.events.topics import did_you_mean

@@ -216,7 +216,7 @@ def _value(path: tuple[str, ...], text: str) -> object:
         return text
     try:
         return tomli.loads(f"value = {text}")["value"]
-    except (tomli.TOMLDecodeError, RecursionError):
+    except tomli.TOMLDecodeError, RecursionError:
         return text  # the key's parser rejects it
 
 

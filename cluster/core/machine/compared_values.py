@@ -72,7 +72,7 @@ def _unit(unit: Any) -> Any:
             return unit
         copy = [*unit]
         replace_operations(copy, [[name, _arguments(name, args)] for name, args in operations])
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return unit
     return copy
 

@@ -37,7 +37,7 @@ def checked_unit(unit: Any) -> Any:
                 refused = [*unit]
                 replace_operations(refused, [["hook.refuse", [problem.code, problem.detail]]])
                 return refused
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         pass  # apply rejects its shape
     return unit
 

@@ -107,7 +107,7 @@ class _RangeCheck:
             " CASE WHEN expires_ms <= :now OR length(value) > :size THEN x'' ELSE value END"
             f" FROM kv WHERE key >= :start {'AND key < :end' if expected.end else ''} ORDER BY key"
         )
-        bindings = {
+        bindings: dict[str, str | int | None] = {
             "now": self._expired_until_ms, "size": bytes_left, "start": start, "end": expected.end,
         }  # fmt: skip
         rows: dict[str, bytes] = {}

@@ -265,7 +265,7 @@ def checkpoint(connection: apsw.Connection) -> Checkpoint:
     try:
         applied_index = connection.execute("SELECT applied_index FROM meta").get
         wal_pages, moved = verified_wal.checkpoint(connection)
-    except (apsw.BusyError, apsw.CantOpenError):
+    except apsw.BusyError, apsw.CantOpenError:
         # another checkpoint is running, or the process is out of file descriptors
         return Checkpoint(None, 0, 0)
     except apsw.Error as error:

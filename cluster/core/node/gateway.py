@@ -197,7 +197,7 @@ class GatewaySupervisor:
             for line in lines:
                 try:
                     problem = self._take_message(json.loads(line))
-                except (ValueError, TypeError, KeyError):
+                except ValueError, TypeError, KeyError:
                     return f"unexpected output {line!r}"
                 if problem is not None:
                     return problem

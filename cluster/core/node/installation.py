@@ -36,7 +36,8 @@ class Conflict:
         return (
             f'the distribution "{self.distribution}" also owns the Python package "{self.package}" '
             f"in this environment: install Tremula into an environment of its own "
-            f"(`pipx install .` in a checkout), or uninstall {self.distribution}"
+            f"(`pipx install --python python3.14 .` in a checkout), "
+            f"or uninstall {self.distribution}"
         )
 
 

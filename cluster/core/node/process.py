@@ -110,7 +110,7 @@ def _keep_free_memory() -> None:
         library.mallopt(_M_TRIM_THRESHOLD, KEPT_FREE_BYTES)
         library.mallopt(_M_MMAP_THRESHOLD, MAPPED_FROM_BYTES)
         library.mallopt(_M_ARENA_MAX, ARENAS_MAX)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         pass  # the C library is not glibc
 
 

@@ -132,7 +132,7 @@ class Repair:
                     state.verify(connection)
         except CorruptState as damage:
             return damage
-        except (StorageFailed, OSError, apsw.Error):
+        except StorageFailed, OSError, apsw.Error:
             pass  # the first error is the one to report
         return None
 

@@ -99,7 +99,7 @@ def check(frame: Any) -> Message | None:
     if keys is None:
         return message
     try:
-        if not all(map(isinstance, map(message.__getitem__, keys), keys.values())):
+        if not all(map(isinstance, map(message.__getitem__, keys), keys.values(), strict=True)):
             return None
     except KeyError:
         return None
@@ -168,7 +168,7 @@ def _check_forward_reply(message: Message) -> bool:
 def _check_snapshot_chunk(message: Message) -> bool:
     try:
         Membership.decode(message["members"])
-    except (ValueError, TypeError, LookupError):
+    except ValueError, TypeError, LookupError:
         return False
     index, term = message["index"], message["log_term"]
     return bool(0 < index < NUMBER_MAX and 0 <= term <= message["term"])

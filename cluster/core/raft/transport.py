@@ -247,7 +247,7 @@ class Transport:
         try:
             if feed(b""):  # what arrived together with the handshake
                 await receive_while(session, feed, is_peer=True)
-        except (ValueError, msgpack.UnpackException, msgpack.BufferFull):
+        except ValueError, msgpack.UnpackException, msgpack.BufferFull:
             self._host.on_unauthenticated("peer", f"bytes from {sender} that are not msgpack")
 
     def _hold(self, sender: str, session: Session, arrived: list[Message]) -> None:
@@ -311,7 +311,7 @@ async def _greeting(session: Session, unpacker: Any) -> Hello | PeerRefusal | No
             try:
                 for value in unpacker:
                     return peers.decode(value)
-            except (ValueError, msgpack.UnpackException):
+            except ValueError, msgpack.UnpackException:
                 return None
             if size > GREETING_BYTES_MAX:
                 return None

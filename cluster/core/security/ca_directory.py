@@ -43,7 +43,7 @@ class CertificateFile(NamedTuple):
         """Return whether the key file next to it is readable, and holds another key."""
         try:
             key = load_pem_private_key(self.path.with_suffix(".key").read_bytes(), password=None)
-        except (OSError, ValueError, TypeError, UnsupportedAlgorithm):
+        except OSError, ValueError, TypeError, UnsupportedAlgorithm:
             return False
         return key.public_key() != self.certificate.public_key()
 

@@ -183,7 +183,7 @@ class Connection:
         for request in following:
             try:
                 request_id, name, args, raw_meta = request
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 raise ProtocolViolation(Malformed("a request is [id, name, args, meta]")) from None
             if type(request_id) is not int or type(name) is not str or type(args) is not list:
                 raise ProtocolViolation(Malformed("a request is [integer, string, array, meta]"))

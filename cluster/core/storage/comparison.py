@@ -315,7 +315,7 @@ class Comparisons:
                         await self._take_part(round_, lambda reader, hash_: hash_(reader, on_step))
                 except CorruptState as damage:
                     self.report_damage(damage)
-                except (StorageFailed, InterruptedError, Stopped):
+                except StorageFailed, InterruptedError, Stopped:
                     pass  # if the disk has failed, the next write stops the node
                 except (apsw.Error, ValueError, TypeError) as error:
                     self._log.warning("cannot compare the state", problem=repr(error))

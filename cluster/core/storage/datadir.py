@@ -325,7 +325,7 @@ def _applied_index(path: Path, cluster_id: str) -> int:
         with closing(state.connect(path)) as connection:
             meta = state.load(connection)
         return meta.applied_index if meta.cluster_id in (cluster_id, None) else 0
-    except (apsw.Error, CorruptState, TypeError, ValueError):
+    except apsw.Error, CorruptState, TypeError, ValueError:
         return 0
 
 

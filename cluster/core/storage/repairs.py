@@ -49,7 +49,7 @@ def recent(directory: Path, now_ms: int) -> list[Repaired]:
     try:
         repairs = [Repaired(*row) for row in json.loads((directory / HISTORY).read_text())]
         return [each for each in repairs if abs(now_ms - each.wall_ms) < RECENT_MS]
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return []
 
 

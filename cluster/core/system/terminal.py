@@ -43,7 +43,7 @@ def protect_streams() -> None:
         stream = getattr(sys, name)
         if stream is not None and stream.isatty() and not isinstance(stream, _FilteredText):
             setattr(sys, name, _FilteredText(stream))
-            # From Python 3.13 the default hook adds colours, which the filter would spell out.
+            # The default hook adds colours, which the filter would spell out.
             sys.excepthook = traceback.print_exception
 
 

@@ -15,8 +15,8 @@ import hashlib
 import json
 import os
 import re
-import sys
 from collections.abc import Callable, Iterator
+from compression import zstd
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
@@ -24,11 +24,6 @@ from typing import Any, BinaryIO, Final
 
 from cluster.core.system.private_files import open_private
 from tremula.values.encoding import NotText, decode
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 FORMAT: Final = 1
 CHUNK_BYTES: Final = 1 << 20
@@ -172,7 +167,7 @@ def read_header(stream: BinaryIO) -> tuple[bytes, Manifest]:
     second = stream.readline(MANIFEST_BYTES_MAX)
     try:
         return first + second, manifest_from(json.loads(second))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _corrupt("its manifest is invalid") from None
 
 

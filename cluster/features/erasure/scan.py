@@ -295,7 +295,7 @@ class Slice:
             erased = event._replace(data=erased_data(event.topic, event.data))
             fields = (*erased, *fields[len(erased) :])
             return bytes(msgpack.packb([(fields, *flags), *rest]))
-        except (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError):
+        except ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError:
             return None  # any client can submit a job with this content type
 
     def _erase_job(self, job_id: int, payload: bytes, content_type: str) -> None:

@@ -75,7 +75,7 @@ async def add(
         items = list(effects_of(effects, node.machine))
     except RequestNotApplied:
         raise Malformed("effects: there is no such request") from None
-    except (TypeError, ValueError, LookupError):
+    except TypeError, ValueError, LookupError:
         raise Malformed("effects: expected a list of [name, arguments]") from None
     await node.components[VetoGate].evaluate_action(items, principal)
     if warning := step_warning(parsed.cron):

@@ -74,7 +74,7 @@ def call_reports(connection: apsw.Connection, lag: Callable[[str], int]) -> Iter
 
 def of_calls(connection: apsw.Connection, run_id: int) -> Report | None:
     """Return why one of a run's calls is stuck."""
-    rows = connection.execute(
+    rows: list[Any] = connection.execute(
         "SELECT handler, topic, run, id, coalesce(key, topic) FROM workflow_entries"
         " INDEXED BY workflow_entries_waiting CROSS JOIN workflow_calls USING(run, number)"
         " WHERE run = ? AND state = 'waiting' AND id NOT NULL AND status IS NULL LIMIT ?",

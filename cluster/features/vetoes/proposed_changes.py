@@ -141,7 +141,7 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[ProposedI
             yield from _items_of("delete", args[:1], machine)
         else:
             yield from _items_of(name, args, machine)
-    except (TypeError, ValueError, LookupError, AttributeError):
+    except TypeError, ValueError, LookupError, AttributeError:
         raise Malformed(f"{name}: the arguments have the wrong shape") from None
 
 

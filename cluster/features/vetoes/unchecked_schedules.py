@@ -29,7 +29,7 @@ async def report_unchecked_schedules(replica: Replica, rules: Sequence[Rule], lo
         for schedule in page:
             try:
                 items = list(effects_of(schedule.definition["effects"], replica.machine))
-            except (RequestNotApplied, TypeError, ValueError, LookupError):
+            except RequestNotApplied, TypeError, ValueError, LookupError:
                 continue  # Such effects are rejected when they fire.
             for name, scope in scopes.items():
                 if any(scope.covers(item.operation, item.about) for item in items):

@@ -50,7 +50,7 @@ async def rebuild(node: Node, webhook: str, number: int) -> dict[str, Any]:
         headers, body = await node.blocking(preview)
     except Refused as error:
         raise Rejected("limit_exceeded", str(error)) from None
-    except (OSError, ValueError):  # its text could quote the file
+    except OSError, ValueError:  # its text could quote the file
         raise Rejected("no_code", f"node {node.name} cannot read the body template") from None
     return {
         "headers": {**headers, **({signing.ID: attempt["id"]} if "id" in attempt else {})},

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache, partial
 from hashlib import sha256
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from starlette.requests import HTTPConnection
 
@@ -42,7 +42,7 @@ from tremula.errors import (
     Unauthorized,
 )
 
-Certificate: TypeAlias = tuple[str, str] | None
+type Certificate = tuple[str, str] | None
 """The name and the key id of a caller's certificate, which the gateway has verified."""
 ANONYMOUS: Final = ""
 """The token of a request that has none."""
@@ -119,7 +119,7 @@ class GatewayCaller:
         """
         try:
             return await self.client.request(name, arguments, timeout_ms=VERIFY_TIMEOUT_MS)
-        except (Unauthorized, Forbidden, Malformed, LimitExceeded, HistoryChanged):
+        except Unauthorized, Forbidden, Malformed, LimitExceeded, HistoryChanged:
             raise
         except TremulaError:
             return None
@@ -445,7 +445,7 @@ def known_caller(request: HTTPConnection, callers: Callers) -> bytes | None:
     """
     try:
         token = token_of(request)
-    except (Unauthorized, Malformed):
+    except Unauthorized, Malformed:
         return None
     return _key(token) if token and not is_ticket(token) and callers.is_known(token) else None
 
@@ -454,7 +454,7 @@ def ticket_of(request: HTTPConnection) -> str | None:
     """Return the ticket of a request, which may be invalid, or None."""
     try:
         token = token_of(request)
-    except (Unauthorized, Malformed):
+    except Unauthorized, Malformed:
         return None
     return token if is_ticket(token) else None
 

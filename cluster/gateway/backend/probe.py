@@ -44,7 +44,7 @@ async def probe_nodes(
         except NoLeader:
             if problem is not None:
                 problem = "no node is ready: run `cluster doctor`"
-        except (OSError, TremulaError, protocol.ProtocolViolation):
+        except OSError, TremulaError, protocol.ProtocolViolation:
             pass  # another node may respond
         else:
             problem = None

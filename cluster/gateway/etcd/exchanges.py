@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from http import HTTPStatus
 from time import monotonic
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
@@ -39,7 +39,7 @@ from cluster.gateway.etcd.value_count import is_json_excessive, is_protobuf_exce
 from cluster.gateway.requests.route_call import decode_body
 from tremula.errors import Overloaded
 
-Receive: TypeAlias = Callable[[], Awaitable[tuple[bytes, bool]]]
+type Receive = Callable[[], Awaitable[tuple[bytes, bool]]]
 """Returns the next data and whether more follows, or raises ConnectionError."""
 
 MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -285,7 +285,7 @@ class JsonExchange(Exchange):
             while buffer := buffer.lstrip():
                 try:
                     end = decoder.raw_decode(buffer[:STREAM_MESSAGE_BYTES_MAX])[1]
-                except (ValueError, RecursionError):
+                except ValueError, RecursionError:
                     break  # incomplete, or invalid
                 yield _parse_json(kind, buffer[:end])
                 buffer = buffer[end:]

@@ -381,7 +381,7 @@ class Http2Connection:
     async def _run(self, stream: Stream, headers: dict[bytes, bytes]) -> None:
         try:
             await self._serve(stream, headers)
-        except (ConnectionResetError, H2Error):
+        except ConnectionResetError, H2Error:
             stream.reset(ErrorCodes.INTERNAL_ERROR)  # after CANCEL, a watch would not resume
         finally:
             del self._streams[stream.id], self._tasks[stream]

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from jh2.errors import ErrorCodes
 
-Headers: TypeAlias = list[tuple[bytes, bytes]]
-Fields: TypeAlias = list[tuple[Any, ...]]
+type Headers = list[tuple[bytes, bytes]]
+type Fields = list[tuple[Any, ...]]
 """Headers as they are decoded: each has its name, its value and perhaps a flag."""
 
 _REQUIRED: Final = {b":method", b":scheme", b":path"}

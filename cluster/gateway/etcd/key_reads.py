@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from cluster.gateway.backend.trio_guest import SameThreadClient
 from tremula.errors import Forbidden, TremulaError, UnknownRequest
 from tremula.limits.keys import ETCD_GET_KEYS_MAX
 
-Found: TypeAlias = tuple[int, int, list[Any] | None]
+type Found = tuple[int, int, list[Any] | None]
 """The revision, the term, and the key's row if it exists."""
-_Batch: TypeAlias = list[tuple[bytes, asyncio.Future[Found | None]]]
+type _Batch = list[tuple[bytes, asyncio.Future[Found | None]]]
 
 
 class KeyReads:

@@ -6,11 +6,11 @@ the same process, and no generated code is needed.
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-Message: TypeAlias = Any
+type Message = Any
 """An instance of one of the classes below."""
 
 _ENUMS: Final = {

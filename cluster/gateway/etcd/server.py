@@ -124,7 +124,7 @@ class _SharedConnection(GatewayConnection):
             self._http2.connection_lost()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override]
         """Choose the protocol by the first bytes, and pass all data on to it. Hot path."""
         if self._first_bytes is not None and not self.transport.is_closing():
             data = self._first_bytes = self._first_bytes + data

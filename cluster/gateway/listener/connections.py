@@ -166,7 +166,7 @@ class GatewayConnection(FramedProtocol):
         self._must_be_viewer = self.slots.is_full
         self._acquire_slot(may_be_viewer=True)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override]
         if self._must_be_viewer:
             self._must_be_viewer = False
             if not _is_viewer_request(data):

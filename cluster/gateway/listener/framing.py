@@ -96,7 +96,7 @@ class FramedProtocol(HttpToolsProtocol):
         self._finish(b"")
         return True
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override]
         """Parse requests until the data ends or a request has to wait for an earlier one.
 
         Hot path.
@@ -142,7 +142,13 @@ class FramedProtocol(HttpToolsProtocol):
             raise ValueError("expected a path and a query as the request target")
         if self.parser.should_upgrade():
             return  # the parser stops here, and `data_received` decides
+        # uvicorn refuses HTTP/1.1 without a Host, which incoming webhooks do not need.
+        lacks_host = all(name != b"host" for name, _ in self.headers)
+        if lacks_host:
+            self.headers.append((b"host", b""))
         super().on_headers_complete()
+        if lacks_host:
+            self.headers.pop()
         self.headers = self.scope[TRAILERS] = []  # type: ignore[typeddict-unknown-key]
         cycle = self.cycle
         assert cycle is not None

@@ -17,7 +17,7 @@ import logging
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 import uvicorn
@@ -33,7 +33,7 @@ from cluster.gateway.backend.trio_guest import guest
 from cluster.gateway.listener.certificate import ReloadingCertificate
 from cluster.gateway.listener.connections import Loop
 
-Heartbeat: TypeAlias = Callable[[int, list[Finding]], None]
+type Heartbeat = Callable[[int, list[Finding]], None]
 """Takes the number of new faults, and the limits that were reached recently."""
 
 HEARTBEAT_S: Final = 2

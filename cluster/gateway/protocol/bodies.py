@@ -133,7 +133,7 @@ def bytes_of(fields: Mapping[str, Any], name: str) -> bytes:
     if encoding == "base64":
         try:
             return base64.b64decode(value, validate=True)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise Malformed(f"{name} must be a string in Base64") from None
     try:
         return value.encode() if isinstance(value, str) else dumps_field(value)

@@ -103,7 +103,7 @@ def _decoded(body: bytes, charset: str) -> str | None:
         return None
     try:
         return body.decode(charset).removeprefix("\ufeff")
-    except (LookupError, UnicodeDecodeError):
+    except LookupError, UnicodeDecodeError:
         return None
 
 

@@ -101,7 +101,7 @@ def parse_text(name: str, scalar: Any, text: str) -> Any:
     """Convert a path or query parameter to its type. A flag without a value is true."""
     try:
         return number(text) if scalar is int else _BOOLEANS[text] if scalar is bool else text
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         expected = "a non-negative integer" if scalar is int else "true or false"
         raise Malformed(f'{name} must be {expected}, got "{text}"') from None
 

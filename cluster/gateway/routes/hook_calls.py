@@ -4,10 +4,9 @@ POST /handlers/withdraw/call?key=ann  30   -> {"result": 70}
 """
 
 from http import HTTPStatus
-from typing import Annotated, Any, Final, Literal, NotRequired
+from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict
 
 from starlette.responses import Response
-from typing_extensions import TypedDict
 
 from cluster.gateway.protocol.problems import problem
 from cluster.gateway.requests.route_call import RouteCall, json_response

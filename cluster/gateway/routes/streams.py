@@ -201,7 +201,7 @@ async def wait_confirmed(events: GatewaySubscription, service: Service) -> None:
 
 async def messages(
     events: GatewaySubscription, service: Service, heartbeat_s: float = HEARTBEAT_S
-) -> AsyncGenerator[list[Message], None]:
+) -> AsyncGenerator[list[Message]]:
     """Yield the messages for each write, after `wait_confirmed` and until the end. Hot path."""
     loop, changed, is_bookmark_due = asyncio.get_running_loop(), events.changed, False
     timer: asyncio.TimerHandle

@@ -3,9 +3,7 @@
 The class names are the schema names in OpenAPI.
 """
 
-from typing import Annotated, Any, Literal, NotRequired, Required
-
-from typing_extensions import TypedDict
+from typing import Annotated, Any, Literal, NotRequired, Required, TypedDict
 
 from cluster.gateway.schemas.parameters import LeaseId, LimitQuery, Pattern, Wait, WaitQuery
 from tremula.requests.types import groups, handlers, keys, nodes, workflows

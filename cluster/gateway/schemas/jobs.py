@@ -5,10 +5,9 @@ option's Python type to the type that it has in JSON.
 """
 
 from collections.abc import Iterable
-from typing import Annotated, Any, Final, Required
+from typing import Annotated, Any, Final, Required, TypedDict
 
 from pydantic import Field
-from typing_extensions import TypedDict
 
 from cluster.core.machine.access.secrets import TICKET_MS_MAX
 from cluster.gateway.schemas import Encoding, Payload

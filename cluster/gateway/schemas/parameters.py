@@ -1,9 +1,8 @@
 """The parameters of the HTTP API: those in paths, queries and headers."""
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, TypedDict
 
 from pydantic import BeforeValidator, Field
-from typing_extensions import TypedDict
 
 from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
 from tremula.requests.types import jobs, locks

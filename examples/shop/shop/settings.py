@@ -15,8 +15,7 @@ DATABASES = {
     }
 }
 
-# With Django 6, you can remove "django_tasks" here, and import from `django.tasks` instead.
-INSTALLED_APPS = ["shop", "django_tasks", "tremula.django"]
+INSTALLED_APPS = ["shop", "tremula.django"]
 TASKS = {
     "default": {
         "BACKEND": "tremula.django.backend.TremulaBackend",

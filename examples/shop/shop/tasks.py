@@ -1,8 +1,8 @@
 """Tasks, which `manage.py tremula_worker` runs."""
 
 from django.db import connection, transaction
+from django.tasks import task
 from django.utils import timezone
-from django_tasks import task
 from receipts import write_receipt
 
 from shop.models import Order

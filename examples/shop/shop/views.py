@@ -3,9 +3,9 @@
 from django.db import transaction
 from django.http import HttpRequest, JsonResponse
 from django.shortcuts import get_object_or_404
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django.urls import path
 from django.views.decorators.http import require_POST
-from django_tasks.exceptions import TaskResultDoesNotExist
 
 from shop.models import Order, Sales
 from shop.tasks import charge

@@ -41,7 +41,7 @@ class Guard:
     deadline_ms: int = INTEGER_MAX  # on this node's monotonic clock: the call has expired by then
 
     @classmethod
-    def of(cls, port: ClusterPort, notice: Event) -> "Guard | None":
+    def of(cls, port: ClusterPort, notice: Event) -> Guard | None:
         """Return the guard of an addressed event, if it has one."""
         if notice.topic == CALLED:
             return cls.of_call(port, notice)
@@ -49,7 +49,7 @@ class Guard:
         return None if fired is None else cls(port, fired, is_call=False)
 
     @classmethod
-    def of_call(cls, port: ClusterPort, call: Event) -> "Guard":
+    def of_call(cls, port: ClusterPort, call: Event) -> Guard:
         deadline_ms = port.monotonic_ms() + call.data[CarrierData.TIMEOUT_MS]
         return cls(port, call.revision, is_call=True, deadline_ms=deadline_ms)
 

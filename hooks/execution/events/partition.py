@@ -98,7 +98,7 @@ class Item:
     run_ms = 0  # the duration of its last run
     conflict: Conflict | None = None
 
-    def __init__(self, delivery: Delivery, queue: "KeyQueue", guard: Guard | None = None) -> None:
+    def __init__(self, delivery: Delivery, queue: KeyQueue, guard: Guard | None = None) -> None:
         self.delivery: Delivery | None = delivery  # cleared when finished, as it may be large
         self.revision = delivery.revision
         self.queue = queue  # while it is unfinished
@@ -224,7 +224,7 @@ class KeyQueue:
     has_snoozed = False  # it is repeating because of a snooze
     is_overloaded = False  # a call has expired in this queue
 
-    def __init__(self, partition: "PartitionWork", name: str) -> None:
+    def __init__(self, partition: PartitionWork, name: str) -> None:
         self.partition = partition
         self.name = name
         self.events: deque[Item] = deque()

@@ -44,7 +44,7 @@ class HandlerHold(StrEnum):
     BREAKER = "breaker"
 
 
-# For the path that every event takes: Python 3.11 reads an enum's attribute seven times as slowly.
+# For the path that every event takes: a global is faster to read than an enum's attribute.
 QUEUED: Final = ItemState.QUEUED
 RUNNING: Final = ItemState.RUNNING
 FINISHED: Final = ItemState.FINISHED

@@ -51,7 +51,7 @@ class Survivor:
         else:
             on_end(self.outcome if self.may_count else None)
 
-    def follow(self, earlier: "Survivor") -> None:
+    def follow(self, earlier: Survivor) -> None:
         """Note whether the attempt before it has effects, once that is known."""
 
         def note(outcome: Outcome | None) -> None:

@@ -48,7 +48,7 @@ class ActiveConfig:
     is_paused: bool = False  # restored for a rehearsal
 
     @classmethod
-    def load(cls, connection: apsw.Connection) -> "ActiveConfig":
+    def load(cls, connection: apsw.Connection) -> ActiveConfig:
         """Read the settings, and all handlers except the webhooks that run on demand.
 
         Such a webhook is included if another handler names it in `after`.
@@ -75,7 +75,7 @@ class NodeInfo:
     has_handovers: bool = True  # every node supports them
 
     @classmethod
-    def of(cls, port: ClusterPort) -> "NodeInfo":
+    def of(cls, port: ClusterPort) -> NodeInfo:
         return cls(
             name=port.node,
             labels=port.labels,
@@ -98,7 +98,7 @@ class Placement:
     standby: str | None = None  # why it leaves the events to other code, and how to change that
     problem: str | None = None  # why this node cannot run the handler
 
-    def is_compatible_with(self, other: "Placement") -> bool:
+    def is_compatible_with(self, other: Placement) -> bool:
         """Return whether the in-flight events of `other` remain valid under this placement."""
         mine, others = self.definition, other.definition
         return (

@@ -54,7 +54,7 @@ class Predecessors:
             elif name not in self._definitions:
                 try:
                     self._definitions[name] = registration.definition()
-                except (ValueError, TypeError, KeyError):
+                except ValueError, TypeError, KeyError:
                     continue  # registered by a newer release, so its events are unknown here
         for name, registration in active.registered.items():
             if successor := self._definitions.get(registration.renamed_to or ""):

@@ -44,7 +44,7 @@ class Shaping:
         if definition.throttle_ms:
             self.throttle = Throttle(limits.shaping_keys_max)
 
-    def inherit(self, older: "Shaping") -> None:
+    def inherit(self, older: Shaping) -> None:
         """Take over the state from the handler's previous policy. A changed rate starts fresh."""
         if self.breaker is not None and older.breaker is not None:
             self.breaker = older.breaker

@@ -30,7 +30,7 @@ class Quota(NamedTuple):
     quota_bytes: int
     reset_ms: int
 
-    def has_grown(self, before: "Quota") -> bool:
+    def has_grown(self, before: Quota) -> bool:
         return self.quota_bytes > before.quota_bytes or self.reset_ms > before.reset_ms
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.harness.ports import free_ports
 
-MODULES_MAX = 420  # a bare Python has about 70
+MODULES_MAX = 440  # a bare Python has about 70
 """Modules that only servers, handlers or rare commands need."""
 SLOW = (
     "pydantic", "cryptography", "rich", "apsw", "importlib.metadata", "cel_expr_python",

@@ -18,11 +18,10 @@ from collections.abc import Iterator
 from http import HTTPStatus
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, is_typeddict
 from urllib.parse import parse_qsl, quote
 
 import pytest
-from typing_extensions import is_typeddict
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 

@@ -25,6 +25,7 @@ from pathlib import Path
 
 # The numbers of seccomp, fsync and fdatasync.
 _SYSCALLS = {"x86_64": (317, 74, 75), "aarch64": (277, 82, 83)}
+_PIDFD_OPEN = 434  # on all of them; portable builds of Python lack `os.pidfd_open`
 # From linux/prctl.h, linux/filter.h and linux/seccomp.h.
 _SET_NO_NEW_PRIVS, _SET_MODE_FILTER = 38, 1
 _LOAD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
@@ -101,7 +102,7 @@ def _main(delay_file: str, *command: str) -> None:
     """Start the supervisor, and become the server, so that it has the pid that its parent knows."""
     with open(delay_file, "r+b") as file:
         delay = mmap.mmap(file.fileno(), _DELAY.size)
-    server = os.pidfd_open(os.getpid())
+    server = ctypes.CDLL(None).syscall(_PIDFD_OPEN, os.getpid(), 0)
     listener = _install_filter()
     if os.fork() == 0:
         if os.fork() == 0:  # not a child of the server, whose resources are measured

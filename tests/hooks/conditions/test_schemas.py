@@ -38,7 +38,7 @@ def validate(schema: dict[str, Any], payload: bytes) -> bool | str | ConditionFa
         ('{"price": 1, "day": "tomorrow"}', '/day: "tomorrow" is not a "date"'),
         ('{"price": 1, "a/b": "long"}', '/a~1b: "long" is longer than 2 characters'),
         ("apples", "there is no json: Expecting value: line 1 column 1 (char 0)"),
-        ("[" * 5_000, "there is no json: lists and maps are nested too deeply"),
+        ("[" * 1_001 + "]" * 1_001, "there is no json: lists and maps are nested too deeply"),
         ("\xff", "there is no json: the payload is not text"),
     ],
 )

@@ -22,7 +22,8 @@ def edit(name: str, function: Callable[..., Any], old: str, new: str) -> Plant:
         assert source.count(old) == 1, f"{function.__qualname__} must contain {old!r} once"
         flags = __future__.annotations.compiler_flag
         module = compile(source.replace(old, new), f"<{name}>", "exec", flags)
-        (code,) = (each for each in module.co_consts if isinstance(each, CodeType))
+        codes = (each for each in module.co_consts if isinstance(each, CodeType))
+        (code,) = (each for each in codes if each.co_name != "__annotate__")
         patch.setattr(function, "__code__", code)
 
     plant.__name__ = name

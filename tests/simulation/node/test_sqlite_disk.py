@@ -83,7 +83,7 @@ def write_until_crash(log: SqliteLog, random: Random) -> int:
                 log.sweep(20)
             log.commit()
             committed = log.last.index
-    except (Crash, StorageFailed):
+    except Crash, StorageFailed:
         return committed
 
 
@@ -196,7 +196,7 @@ def test_a_state_after_a_power_loss_is_an_earlier_one(tmp_path: Path) -> None:
                 put(driver, random.randint(1, 10))
                 if random.random() < 0.3:
                     durable = state.checkpoint(driver.connection).applied_index or durable
-        except (Crash, StorageFailed):
+        except Crash, StorageFailed:
             pass
         restart(disk)
         connection = state.open_state(path, applied_index_min=durable)
@@ -218,7 +218,7 @@ def test_a_state_being_created_can_be_created_again(tmp_path: Path) -> None:
         disk.on_call = CrashAfter(seed)
         try:
             state.open_state(path).close()
-        except (Crash, StorageFailed):
+        except Crash, StorageFailed:
             pass
         restart(disk)
         state.open_state(path).close()
@@ -342,7 +342,7 @@ def test_a_flipped_byte_is_detected(tmp_path: Path) -> None:
                 state.verify_pages(connection)
                 found = None
                 connection.close()
-        except (CorruptLog, CorruptState):
+        except CorruptLog, CorruptState:
             refused[name] += 1
         else:
             assert name == "raft.db", "each byte of a page is under its checksum"
@@ -486,7 +486,7 @@ def test_the_same_seed_gives_the_same_bytes(tmp_path: Path) -> None:
                 put(driver, 3)
                 fill(log, log.last.index + 1, log.last.index + 4)
                 log.commit()
-        except (Crash, StorageFailed):
+        except Crash, StorageFailed:
             restart(disk)
         return {name: (folder / name).read_bytes() for name in sorted(os.listdir(folder))}
 

@@ -1,7 +1,6 @@
 """Run contract.py against a node, with the backport and with Django's own tasks framework."""
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -37,27 +36,23 @@ async def run_contract(python: str | Path, folder: Path) -> None:
 
 @pytest.mark.slow
 async def test_the_installed_django(tmp_path: Path) -> None:
-    """On Python 3.11, that is Django 5.2 with the backport."""
     await run_contract(sys.executable, tmp_path)
 
 
-@pytest.fixture
-def django_6(tmp_path: Path) -> Path:
-    """The interpreter of an environment with Django 6 and `tremula-client`."""
-    candidates = [
-        *(shutil.which(f"python3.{minor}") for minor in (12, 13, 14)),
-        *sorted(Path.home().glob(".pyenv/versions/3.1[2-9]*/bin/python")),
-    ]
-    if not any(each and not subprocess.call([each, "-m", "venv", tmp_path]) for each in candidates):
-        pytest.skip("Django 6 needs Python 3.12 or newer")
+@pytest.fixture(
+    params=["django>=6,<7", "django>=5.2,<6 django-tasks>=0.12,<0.13"], ids=["6", "5.2"]
+)
+def client_python(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """The interpreter of an environment with a tasks framework and `tremula-client`."""
+    subprocess.run([sys.executable, "-m", "venv", tmp_path], check=True)
     python, wheel = tmp_path / "bin/python", build(ROOT / "clients/python", tmp_path)
-    packages = [f"{wheel}[postgres]", "django>=6,<7", "pytest"]
+    packages = [f"{wheel}[postgres]", *request.param.split(), "pytest"]
     subprocess.run([python, "-m", "pip", "install", "-q", "--no-compile", *packages], check=True)
     (tmp_path / "tests").symlink_to(ROOT / "tests")
     return python
 
 
 @pytest.mark.full
-async def test_django_6_with_the_client_alone(django_6: Path, tmp_path: Path) -> None:
-    """Neither the server's packages nor the backport are installed."""
-    await run_contract(django_6, tmp_path)
+async def test_the_client_alone(client_python: Path, tmp_path: Path) -> None:
+    """The server's packages are not installed, and only Django 5.2 has the backport."""
+    await run_contract(client_python, tmp_path)

@@ -47,8 +47,7 @@ def handle(context: HookContext) -> Sequence[int]: ...
 
 @pytest.fixture
 def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    header = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
-    (tmp_path / "lazily_annotated.py").write_text(header + SOURCE)
+    (tmp_path / "lazily_annotated.py").write_text(SOURCE)
     monkeypatch.syspath_prepend(tmp_path)
     yield import_module("lazily_annotated")
     del sys.modules["lazily_annotated"]

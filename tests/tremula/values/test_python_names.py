@@ -62,7 +62,7 @@ def test_a_name_is_read_only_if_its_value_is_valid(options: dict[str, Any]) -> N
 
 
 @HOLDERS
-@pytest.mark.parametrize("hint", [Document, Document | None, Document | Device])
+@pytest.mark.parametrize("hint", [Document, Document | None, Document | Device], ids=str)
 def test_an_invalid_name_does_not_affect_other_objects(holder: Any, hint: Any) -> None:
     """Its neighbours were stored before the alias."""
     found = update({"part": [{"id": "a"}, {"id": 17}, {"id": "b"}]}, holder(list[hint]))

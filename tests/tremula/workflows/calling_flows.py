@@ -77,7 +77,7 @@ async def purchase(run: Run, takes_s: float) -> None:
     await run.call("debit", add, -30, key="ann")
     try:
         await run.call("deliver", mark, takes_s, key=run.id, timeout="3s")
-    except (StepFailed, RunCancelled):
+    except StepFailed, RunCancelled:
         await run.call("refund", add, 30, key="ann")
         raise
 
@@ -179,10 +179,10 @@ async def refused_in_time(run: Run, timeout_s: float) -> None:
 
 
 @workflow("q", loop="asyncio")
-async def two_timeouts(run: Run, takes_s: float) -> bool:
+async def timed_gather(run: Run, takes_s: float) -> bool:
     with suppress(TimeoutError):
         async with asyncio.timeout(TIMEOUT_S):
-            return bool(await asyncio.wait_for(run.call("raced", mark, takes_s, key=run.id), 60))
+            return bool(await asyncio.gather(run.call("raced", mark, takes_s, key=run.id)))
     return False
 
 

@@ -65,7 +65,7 @@ def test_an_interrupted_step_never_starts_again(endpoint: str, how: str) -> None
                     task.cancel()
                     raise TimeoutError
                 await asyncio.wait_for(task, 0.05)
-        except* (StepFailed, TimeoutError):
+        except* StepFailed, TimeoutError:
             await run.step("undo", calls.append, "undo")
         await replay_thrice(run)
 

@@ -159,13 +159,16 @@ async def test_a_refusal_does_not_hide_a_timeout(cluster: Cluster, client: TrioC
 
 @simulated
 async def test_a_discarded_result_is_reported(cluster: Cluster, client: TrioClient) -> None:
-    """The `wait_for` of Python 3.11 discards it, if it is cancelled itself."""
+    """A `gather` discards it, if that is cancelled itself."""
     cluster.slow_disk(cluster.names[0], 0.01)
-    for takes_ms in range(50, 100, 9):
+    lost = 0
+    for takes_ms in range(65, 100, 5):
         name = str(takes_ms)
-        handle = await client.start_workflow(calling_flows.two_timeouts, takes_ms / 1000, id=name)
+        handle = await client.start_workflow(calling_flows.timed_gather, takes_ms / 1000, id=name)
         is_lost = not await handle.wait(timeout=LONG) and await client.get(name) is not None
         assert is_lost == ("may discard" in repr(await handle.timeline()))
+        lost += is_lost
+    assert lost
 
 
 @simulated

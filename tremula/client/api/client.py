@@ -343,7 +343,7 @@ class Client(
         keys_only: bool = False,
         level: str = LINEARIZABLE,
         **wait: Unpack[TimeoutOptions],
-    ) -> AsyncGenerator[Entry, None]:
+    ) -> AsyncGenerator[Entry]:
         """Yield all keys with `prefix` in order.
 
         Keys are read page by page. If concurrent writes make the pages inconsistent, it logs a

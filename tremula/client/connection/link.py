@@ -284,7 +284,7 @@ class Link:
             for response in self._reader.take(len(chunk)):
                 try:
                     request_id, status, value = response
-                except (TypeError, ValueError):
+                except TypeError, ValueError:
                     error = Malformed("a response is [id, status, value]")
                     raise ProtocolViolation(error) from None
                 if large:

@@ -265,7 +265,7 @@ class Portal:
                 raise self._closed_error()
             self._nursery.start_soon(self._work, function, future)
         # RuntimeError: the client failed and its nursery just closed.
-        except (Closed, RuntimeError):
+        except Closed, RuntimeError:
             self._resolve(future, error=self._closed_error())
 
     async def _work(self, function: Callable[[], Awaitable[T]], future: Future[T]) -> None:

@@ -120,7 +120,7 @@ def blocking_stream(method: Callable[..., AsyncIterator[T]]) -> Callable[..., It
     return call
 
 
-def blocking_iterator(method: Callable[..., AsyncGenerator[T, None]]) -> Callable[..., Iterator[T]]:
+def blocking_iterator(method: Callable[..., AsyncGenerator[T]]) -> Callable[..., Iterator[T]]:
     """Wrap an async generator method that only makes requests as a blocking iterator."""
 
     @wraps(method)

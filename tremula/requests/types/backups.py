@@ -1,8 +1,6 @@
 """Types of the requests that download a backup."""
 
-from typing import Annotated, Any
-
-from typing_extensions import TypedDict
+from typing import Annotated, Any, TypedDict
 
 from tremula.requests.types.base import Doc
 

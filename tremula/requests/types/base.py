@@ -5,10 +5,9 @@ A TypedDict is a map on the wire, and a NamedTuple is an array.
 
 from collections.abc import Callable, Mapping
 from enum import Enum
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypedDict, TypeVar
 
 from pydantic import AfterValidator, Field, with_config
-from typing_extensions import TypedDict
 
 from tremula.events.topics import validate_pattern
 from tremula.values.doc import Doc as Doc

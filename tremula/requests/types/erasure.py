@@ -1,8 +1,6 @@
 """Types of the requests for erasure."""
 
-from typing import Annotated, Literal
-
-from typing_extensions import TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from tremula.requests.types.base import Count, Doc, Time
 

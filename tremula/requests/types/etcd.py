@@ -1,8 +1,6 @@
 """Types of the requests with etcd's semantics. Their revisions are those of the key history."""
 
-from typing import Annotated, Any, Literal, NamedTuple
-
-from typing_extensions import TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 
 from tremula.requests.types.base import Count, Doc
 

@@ -3,9 +3,7 @@
 A TypedDict is a map on the wire, and a NamedTuple is an array. `@closed` refuses unknown keys.
 """
 
-from typing import Annotated, Literal, NamedTuple
-
-from typing_extensions import TypedDict
+from typing import Annotated, Literal, NamedTuple, TypedDict
 
 from tremula.requests.types.base import (
     Check,

@@ -8,9 +8,7 @@ that the group has given up on, and a redrive delivers it again.
 A TypedDict is a map on the wire, and a NamedTuple is an array. `@closed` refuses unknown keys.
 """
 
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired
-
-from typing_extensions import TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
 
 from tremula.events.packed_events import PackedEvents
 from tremula.requests.types.base import Count, Doc, Effects, EventRecord, Time, closed

@@ -7,9 +7,7 @@ tries a handler on past events. The story of a key is its events and what handle
 A TypedDict is a map on the wire, and a NamedTuple is an array. `@closed` refuses unknown keys.
 """
 
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired
-
-from typing_extensions import TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
 
 from tremula.requests.types.base import Count, Doc, Effect, More, Time, closed
 from tremula.requests.types.groups import DeadLetterSummary, Partition

@@ -5,9 +5,7 @@ classes here, some of which therefore look empty. `@closed` refuses unknown keys
 """
 
 from collections.abc import Iterable
-from typing import Annotated, Any, Final, Literal, NotRequired
-
-from typing_extensions import TypedDict
+from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict
 
 from tremula.jobs.declaration import DECLARED, request_fields, type_of
 from tremula.jobs.validation import POLICY

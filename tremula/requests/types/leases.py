@@ -1,8 +1,6 @@
 """Types of the requests for leases."""
 
-from typing import Annotated, NamedTuple
-
-from typing_extensions import TypedDict
+from typing import Annotated, NamedTuple, TypedDict
 
 from tremula.requests.types.base import Count, Doc, LeaseId, More
 

@@ -5,9 +5,7 @@ to the contender's lease, and is deleted with it. Contenders get the lock in the
 tokens.
 """
 
-from typing import Annotated, Literal, NamedTuple
-
-from typing_extensions import TypedDict
+from typing import Annotated, Literal, NamedTuple, TypedDict
 
 from tremula.requests.types.base import Count, Doc, LeaseId, closed
 

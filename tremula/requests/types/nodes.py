@@ -4,9 +4,7 @@ An entry version is a version of the format of Raft log entries. A node may hold
 older one until an upgrade is confirmed.
 """
 
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired
-
-from typing_extensions import TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
 
 from tremula.requests.types.base import Doc, Time
 

@@ -1,8 +1,6 @@
 """Types of the requests for live output."""
 
-from typing import Annotated
-
-from typing_extensions import TypedDict
+from typing import Annotated, TypedDict
 
 from tremula.requests.types.base import Count, Doc
 

@@ -4,9 +4,7 @@ A slot is one scheduled time. When it fires, the cluster applies the schedule's 
 stored operations such as a publish or a put. `@closed` refuses unknown keys.
 """
 
-from typing import Annotated, Literal
-
-from typing_extensions import TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from tremula.requests.types.base import Count, Doc, Effects, Time, closed
 

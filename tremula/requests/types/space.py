@@ -1,8 +1,6 @@
 """Types of the requests for disk space."""
 
-from typing import Annotated, Literal
-
-from typing_extensions import TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from tremula.requests.types.base import Count, Doc
 

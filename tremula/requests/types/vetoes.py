@@ -3,9 +3,7 @@
 A veto rule checks an operation before it is applied, and may refuse it.
 """
 
-from typing import Annotated, Any, Literal, Required
-
-from typing_extensions import TypedDict
+from typing import Annotated, Any, Literal, Required, TypedDict
 
 from tremula.requests.types.base import Count, Doc, Duration, Time
 

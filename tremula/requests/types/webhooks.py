@@ -1,8 +1,6 @@
 """Types of the requests for webhooks."""
 
-from typing import Annotated, Any, Literal, NotRequired
-
-from typing_extensions import TypedDict
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from tremula.requests.types.base import Count, Doc, Duration, Headers, Time, closed
 from tremula.requests.types.handlers import Pause

@@ -8,9 +8,7 @@ task that the function has started.
 A TypedDict is a map on the wire, and a NamedTuple is an array.
 """
 
-from typing import Annotated, Literal, NamedTuple, NotRequired
-
-from typing_extensions import TypedDict
+from typing import Annotated, Literal, NamedTuple, NotRequired, TypedDict
 
 from tremula.requests.types.base import Count, Doc, Effects, EventRecord, Time
 from tremula.requests.types.jobs import Result, State

@@ -23,7 +23,7 @@ class _ReadTracking:
         return vars(self)
 
 
-@dataclass(frozen=True, repr=False)  # with slots, `Change[T](...)` fails before Python 3.13
+@dataclass(frozen=True, repr=False)
 class Change(_ReadTracking, Generic[T]):
     """What a hook with `keys` gets for one key, with its values decoded as `T`."""
 

@@ -49,7 +49,7 @@ T = TypeVar("T")
 class _Done:
     """Lets an async function await a write, although it need not."""
 
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         yield from ()
 
 

@@ -48,7 +48,7 @@ class ValueType:
                 return decode_complete(body.decode(), self.hint)
         try:
             return decode_complete(decode_content(body, None), self.hint, body)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             if not body.lstrip().startswith((b"{", b"[")):
                 with suppress(TypeError, ValueError):
                     return decode_complete(body.decode(), self.hint)

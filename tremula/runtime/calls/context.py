@@ -245,7 +245,7 @@ def _as_data(result: object) -> object:
         return result
     try:
         as_json(result)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         with suppress(TypeError, ValueError):
             return typed_json.encode_as_own_type(result)
     return result

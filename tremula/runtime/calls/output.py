@@ -181,7 +181,7 @@ def _is_on_trio() -> bool:
 def _running_asyncio_loop() -> Any:
     try:
         return sys.modules["asyncio"].get_running_loop()
-    except (KeyError, RuntimeError):
+    except KeyError, RuntimeError:
         return None
 
 

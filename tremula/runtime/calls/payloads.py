@@ -64,7 +64,7 @@ class PayloadType:
         body = payload.encode() if isinstance(payload, str) else payload
         try:
             return bool(self._value.decode(body) == payload)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return False
 
     def decode(self, delivery: Delivery) -> object:
@@ -272,5 +272,5 @@ def _find_parameter(function: Callable[..., Any]) -> PayloadParameter | None:
 def _parameters(function: Callable[..., Any]) -> list[Parameter]:
     try:
         return list(signature_of(function).parameters.values())
-    except (TypeError, ValueError):  # it has no signature
+    except TypeError, ValueError:  # it has no signature
         return []

@@ -75,7 +75,7 @@ def exclusive_exit_functions() -> list[object]:
     return [each for each in functions if _package_of(each) not in _FORK_AWARE]
 
 
-def _finalizers() -> list["weakref.finalize[Any, Any]"]:
+def _finalizers() -> list[weakref.finalize[Any, Any]]:
     """Return the finalizers that run at exit. `peek` gives (object, function, args, kwargs)."""
     return [each for each in instances("weakref.finalize") if each.atexit]
 

@@ -60,7 +60,7 @@ def _sendable(value: object) -> object:
     """No option accepts what msgpack cannot encode, and validation later rejects the None."""
     try:
         pack(value)
-    except (TypeError, ValueError, OverflowError, RecursionError):
+    except TypeError, ValueError, OverflowError, RecursionError:
         return None
     return value
 
@@ -147,7 +147,7 @@ class Registry:
         if handler_id in self._found:
             self._found[handler_id] = replace(self._found[handler_id], has_namesake=True)
 
-    def collect(self, modules: Iterable[ModuleType]) -> "Registry":
+    def collect(self, modules: Iterable[ModuleType]) -> Registry:
         """Register every marked function of the modules, in source order."""
         for module in modules:
             for name, function in marked(module):

@@ -112,7 +112,7 @@ def _import_file(path: Path) -> ModuleType:
     return module
 
 
-def _entry_points(found: FoundCode, wanted: bool | tuple[str, ...]) -> "list[EntryPoint]":
+def _entry_points(found: FoundCode, wanted: bool | tuple[str, ...]) -> list[EntryPoint]:
     if wanted is False:
         return []
     from importlib.metadata import entry_points  # slow to import
@@ -194,7 +194,7 @@ def _file_of(name: str) -> str | None:
     """Return the file of a module without importing it, if possible."""
     try:
         spec = find_user_spec(name)
-    except (ImportError, ValueError, AttributeError):
+    except ImportError, ValueError, AttributeError:
         return None
     return spec.origin if spec is not None and spec.has_location else None
 

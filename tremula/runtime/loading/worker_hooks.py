@@ -115,6 +115,6 @@ def _declare(name: str, module: str, options: Mapping[str, object]) -> dict[str,
     for option, value in declaration.items():
         try:
             pack(value)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             return f"{option}: this {type(value).__name__} is not a valid value"
     return declaration

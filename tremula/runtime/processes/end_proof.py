@@ -96,7 +96,7 @@ def ended_sessions(path: Path) -> list[list[str]] | None:
             have_keepers_ended or _is_namespace_gone(then, now) or _is_cgroup_gone(then, now)
         ):
             return [each for each in lines if isinstance(each, list)]
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         pass  # It is locked, deleted or damaged.
     return None
 

@@ -99,7 +99,7 @@ def send_signal(pid: int, number: int) -> None:
     """Send a signal, unless the process is gone or belongs to another user."""
     try:
         os.kill(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         pass
 
 

@@ -74,7 +74,7 @@ def _sizes_from_ps(_interval: float) -> dict[int, int]:
     try:
         lines = subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=PS_S_MAX)
         return {int(pid): int(kib) * 1024 for pid, kib in map(bytes.split, lines.splitlines())}
-    except (OSError, ValueError, subprocess.SubprocessError):
+    except OSError, ValueError, subprocess.SubprocessError:
         return {}
 
 

@@ -62,7 +62,7 @@ class SeriesQueue:
             return False
         try:
             packed = self._packer.pack(outcome_to_wire(success, took_us))
-        except (TypeError, ValueError, OverflowError, RecursionError):
+        except TypeError, ValueError, OverflowError, RecursionError:
             return False  # as the last outcome, it is reported as a failure
         self._left_bytes -= len(packed)
         if self._left_bytes < 0:

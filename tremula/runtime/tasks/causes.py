@@ -115,7 +115,7 @@ def from_environment() -> Cause | None:
     """Return the cause of the hook that started this process. An invalid value counts as unset."""
     try:
         cluster_id, correlation_id, causation_id, hops = json.loads(os.environ.get(VARIABLE, ""))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
     from tremula.values.arguments import is_count  # most programs never get here
 

@@ -115,10 +115,9 @@ def _raise_if_safe(thread: int, error: type[BaseException]) -> bool:
     """Raise an exception in another thread, unless that is taking or releasing a lock."""
     import ctypes  # slow to import
 
-    if sys.version_info >= (3, 13):
-        error = _with_cleanup(error)
+    factory = _with_cleanup(error)  # type: ignore[arg-type]  # mypy takes a class for unhashable
     set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
-    target, exception = ctypes.c_ulong(thread), ctypes.py_object(error)
+    target, exception = ctypes.c_ulong(thread), ctypes.py_object(factory)
     # The thread must not move between the check and the exception. Python may switch threads after
     # a call, but not after the step of an iterator, so the frames come from one.
     for frames in iter(sys._current_frames, None):
@@ -133,9 +132,9 @@ def _raise_if_safe(thread: int, error: type[BaseException]) -> bool:
 def _with_cleanup(error: type[BaseException]) -> type[BaseException]:
     """Return a class that raises `error`, after running a cleanup function that it would skip.
 
-    Since Python 3.13, a thread that was preempted gets the exception not where it stands, but at
-    its next check for one, which may be the start of such a function. Python creates the exception
-    in that thread and at that place, so only the constructor can find out.
+    A thread that was preempted gets the exception not where it stands, but at its next check for
+    one, which may be the start of such a function. Python creates the exception in that thread and
+    at that place, so only the constructor can find out.
     """
     import inspect  # slow to import
 

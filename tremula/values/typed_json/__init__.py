@@ -115,7 +115,7 @@ def _choose_notation(value: Any, plain: Any, hint: Any) -> tuple[Any, list[Value
     """Use the exact notation for times only if it helps, since not every JSON reader parses it."""
     try:
         changes = _read_back(value, plain, hint)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         exact = encode(value, exact_times=True, changes=[])
         return exact, _read_back(value, exact, hint)
     if changes:
@@ -131,7 +131,7 @@ def _read_back(value: Any, data: Any, hint: Any) -> list[ValueChanged]:
     try:
         # Decode a copy, because constructors may change the lists and dicts that they get.
         restored = decode(zoned_json.as_read(data), hint)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise
     except Exception as error:  # validators and constructors may raise anything
         raise ValueError(f"reading the value back raised {error!r}") from error

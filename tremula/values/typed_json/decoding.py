@@ -248,7 +248,7 @@ def _decode_collection(data: list[Any], kind: Any, arguments: tuple[Any, ...]) -
         item_hint = arguments[0] if arguments else Any
         items = [decode(item, item_hint) for item in data]
     elif len(data) == len(positions):
-        items = list(map(decode, data, positions))
+        items = list(map(decode, data, positions, strict=True))
     else:
         raise ValueError(f"expected {len(positions)} items, got {len(data)}")
     return kind._make(items) if hasattr(kind, "_make") else kind(items)

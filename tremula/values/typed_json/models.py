@@ -20,6 +20,7 @@ from itertools import product
 from math import inf
 from typing import Any, Final, cast
 
+from tremula.values.signatures import annotations_of
 from tremula.values.typed_json import hints, numbers, times
 from tremula.values.typed_json.records import is_model
 from tremula.values.typed_json.shapes import Path, Shape, item_at, schema_of, without_python_names
@@ -47,9 +48,10 @@ def _add_suffixes(data: Any, original: Any) -> Any:
     if isinstance(data, str) and isinstance(original, datetime | time):
         return times.with_suffixes(original) or data
     if isinstance(data, list) and isinstance(original, list | tuple | deque):
-        return list(map(_add_suffixes, data, original))
+        return list(map(_add_suffixes, data, original, strict=False))
     if isinstance(data, dict) and isinstance(original, dict) and len(data) == len(original):
-        return dict(zip(data, map(_add_suffixes, data.values(), original.values()), strict=True))
+        values = map(_add_suffixes, data.values(), original.values(), strict=True)
+        return dict(zip(data, values, strict=True))
     return data
 
 
@@ -101,7 +103,7 @@ def _declared(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     try:
         return hints.field_hints(kind, arguments)
     except hints.UnknownName:  # a read that needs them reports that
-        return dict.fromkeys(kind.__annotations__, Any)
+        return dict.fromkeys(annotations_of(kind), Any)
 
 
 def dataclass_fields(data: dict[str, Any], shape: Shape) -> dict[str, Any]:

@@ -75,7 +75,7 @@ class Pairing:
                 other = twin.parts.get(name)
                 if other and self._contents.of(part) == self._contents.of(other):
                     self._claim_numbers(part, other, claims)
-        except (Exception, SystemExit):  # slots have no room for a number, for example
+        except Exception, SystemExit:  # slots have no room for a number, for example
             return
         for number, nodes in claims.items():
             if all(each.value is nodes[0].value for each in nodes):  # or else some are copies

@@ -45,8 +45,7 @@ def private_data_of(record: Any) -> dict[str, Any]:
 def has_equality(value: Any) -> bool:
     """Whether `==` can tell that a copy has the same value."""
     kind: Any = type(value)
-    # None has its own `__eq__` only since Python 3.12.
-    return value is None or isinstance(value, Enum) or kind.__eq__ is not object.__eq__
+    return isinstance(value, Enum) or kind.__eq__ is not object.__eq__
 
 
 def refuse_effect(value: Any) -> None:

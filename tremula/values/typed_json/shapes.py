@@ -303,7 +303,7 @@ def item_at(data: Any, path: Path) -> Any:
             return MISSING
         try:
             data = data[step]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return MISSING
     return data
 

@@ -46,7 +46,7 @@ def parse_moment(kind: type[datetime] | type[time], text: Any) -> datetime | tim
         return moment
     try:
         zone = ZoneInfo(name)
-    except (KeyError, OSError):
+    except KeyError, OSError:
         raise ValueError(f"unknown time zone {name!r}: check it, or install tzdata") from None
     local = moment.replace(tzinfo=zone)
     if isinstance(moment, datetime) and moment.utcoffset() not in (None, local.utcoffset()):

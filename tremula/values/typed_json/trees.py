@@ -99,7 +99,7 @@ def nearest_records(node: Node, path: Path = ()) -> dict[Path, Node]:
 def key_name(key: Any) -> str:
     try:
         return encode_key(key, exact_times=False)
-    except (TypeError, ValueError):  # only pydantic can write it
+    except TypeError, ValueError:  # only pydantic can write it
         return str(key)
 
 

@@ -194,8 +194,7 @@ class AsyncioRuntime(LoopRuntime):
         except asyncio.CancelledError as error:
             if task.cancelling() > cancellations:
                 raise
-            if not timeout.expired():  # Python 3.11.2 leaves this to us in a cancelled task
-                raise RuntimeError("the step awaited a task that was cancelled") from error
+            raise RuntimeError("the step awaited a task that was cancelled") from error
         except TimeoutError:
             if not timeout.expired():
                 raise

@@ -73,7 +73,7 @@ class TaskOrder:
         task.coro = run(task.coro)  # type: ignore[assignment]
 
     @types.coroutine
-    def _drive(self, task: Task, coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, None]:
+    def _drive(self, task: Task, coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any]:
         """Await a coroutine, and wait for the task's turn whenever it resumes. Hot path."""
         state = self.tasks[task]
         resume: Callable[[Any], Any] = coroutine.send

@@ -49,7 +49,7 @@ class EtcdSource:
         """Check whether the last revision came from the etcd port of this Tremula cluster."""
         return self._cluster_id == numeric_id(cluster_id)
 
-    async def pages(self, revision: int) -> AsyncGenerator[pb.Message, None]:
+    async def pages(self, revision: int) -> AsyncGenerator[pb.Message]:
         """Yield all keys at a revision. A page's `count` includes the keys of later pages."""
         key, limit = b"\0", PAGE_KEYS_MIN
         while True:

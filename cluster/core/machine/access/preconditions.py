@@ -45,7 +45,7 @@ def hold(connection: apsw.Connection, preconditions: list[Any]) -> bool:
             set(_views()[view](connection, *args)) <= set(allowed)
             for view, args, allowed in preconditions
         )
-    except (TypeError, ValueError, LookupError, AttributeError, OverflowError):
+    except TypeError, ValueError, LookupError, AttributeError, OverflowError:
         return False
 
 

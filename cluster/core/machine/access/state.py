@@ -385,7 +385,7 @@ def expire(apply: Apply, steady_ms: Any) -> int | Rejection:
     if not is_count(steady_ms):
         return malformed("access.expire: expected a non-negative integer")
     connection, now_ms = apply.connection, min(steady_ms, apply.steady_ms)
-    due = connection.execute(
+    due: list[Any] = connection.execute(
         f"{_SELECT} WHERE due_ms <= ? ORDER BY due_ms, name LIMIT ?", (now_ms, TOKENS_EXPIRED_MAX)
     ).fetchall()
     for row in map(_row, due):

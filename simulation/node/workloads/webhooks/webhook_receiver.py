@@ -222,7 +222,7 @@ class MachineSender:
         connection = _Connection(self, context, self._wall_ms())
         try:
             await WebhookSender(connection, connection.wall_s).run(context, settings)
-        except (Refused, TryAgain):
+        except Refused, TryAgain:
             connection.complete()
             raise
         connection.complete()

@@ -32,7 +32,7 @@ def unprivileged(python: Path) -> dict[str, Any]:
     user = {"user": NOBODY, "group": NOBODY, "extra_groups": []}
     try:
         subprocess.run([python, "-c", "import trio"], cwd="/", check=True, **user)
-    except (PermissionError, subprocess.CalledProcessError):
+    except PermissionError, subprocess.CalledProcessError:
         return {}
     return user
 

@@ -36,7 +36,8 @@ def signed_token(
     """Return a signed JWT that is valid unless the arguments override something."""
     all_claims = {**CLAIMS, "exp": int(time.time()) + left_s, **claims}
     present = {name: value for name, value in all_claims.items() if value is not None}
-    return jwt.encode(present, key, algorithm, {"kid": kid} if kid else None)
+    prepared = None if key is None else jwt.Key.load(key, algorithm)
+    return jwt.encode(present, prepared, algorithm, {"kid": kid} if kid else None)
 
 
 def jwks(**keys: Any) -> dict[str, Any]:

@@ -33,7 +33,7 @@ def fetched(port: int, path: str, method: str = "GET") -> int | None:
         try:
             connection.request(method, path, b"1" if method == "PUT" else None)
             return connection.getresponse().status
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return None
 
 

@@ -27,7 +27,7 @@ def test_other_owner_of_a_package_is_named(tmp_path: Path, file: str, listing: s
     """A distribution that provides one of Tremula's packages is reported with a remedy."""
     (found,) = conflicts([install(tmp_path, "PyPubSub", file, listing)] * 2)
     assert (found.package, found.distribution) == ("pubsub", "PyPubSub")
-    assert "pipx install ." in str(found)
+    assert "pipx install --python python3.14 ." in str(found)
 
 
 def test_similar_paths_are_no_conflict(tmp_path: Path) -> None:

@@ -97,7 +97,8 @@ def test_a_client_context_follows_its_files_until_it_is_modified(tmp_path: Path)
     extended.load_cert_chain(own / "a.crt", own / "a.key")
     relaxed.verify_flags = ssl.VERIFY_DEFAULT
     shutil.copy(other / "ca.crt", own)
-    used = [each.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO()).context for each in contexts]
+    buffers = ssl.MemoryBIO(), ssl.MemoryBIO()
+    used = [each.wrap_bio(*buffers, server_hostname="node").context for each in contexts]
     assert isinstance(plain, ReloadingContext)
     assert used == [plain.current(), extended, relaxed]
     assert used[0].get_ca_certs(binary_form=True) != plain.get_ca_certs(binary_form=True)

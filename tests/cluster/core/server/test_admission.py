@@ -46,7 +46,7 @@ async def outcome(client: Client, name: str, args: list[Any]) -> str:
         await client.request(name, args)
     except Forbidden as error:
         return error.grant
-    except (Rejected, UnknownRequest):
+    except Rejected, UnknownRequest:
         return ""  # refused by the state machine or the fake node
     return ""
 

@@ -353,7 +353,7 @@ async def nothing_else_is_added(client: Client) -> None:
     for _ in range(100):
         try:
             await client.request("txn", [[["k", "value", "=", value]], []], timeout_ms=20)
-        except (NoLeader, Overloaded, Timeout, Unreachable):  # it may still be reconnecting
+        except NoLeader, Overloaded, Timeout, Unreachable:  # it may still be reconnecting
             pass
 
 

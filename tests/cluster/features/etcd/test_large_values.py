@@ -38,4 +38,4 @@ async def test_no_tick_writes_more_than_a_slice(tmp_path: Path) -> None:
             assert page[2][0][1] == values[key]
         await until(lambda: sizes[-1] == COUNT * SIZE)
     # A checkpoint may write slices of its own between two ticks.
-    assert max(map(int.__sub__, sizes[1:], sizes)) <= 3 * (SLICE_BYTES + SIZE)
+    assert max(map(int.__sub__, sizes[1:], sizes, strict=False)) <= 3 * (SLICE_BYTES + SIZE)

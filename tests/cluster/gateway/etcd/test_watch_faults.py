@@ -37,7 +37,7 @@ def follow(port: int, start: int, transactions: int) -> list[bytes]:
                     assert [each.kv.key for each in events] == KEYS * (len(events) // len(KEYS))
                     values += [each.kv.value for each in events[:: len(KEYS)]]
                     start = events[-1].kv.mod_revision + 1
-        except (CallFailed, OSError):
+        except CallFailed, OSError:
             pass
     return values
 

@@ -222,6 +222,13 @@ def test_heads_and_bodies_are_bounded_in_size_and_time(small: int) -> None:
             assert raw.recv(4096).partition(b" ")[2][:3] == status
 
 
+def test_the_gateway_and_not_its_parser_checks_the_host(small: int) -> None:
+    """So the routes that accept any host name also accept none."""
+    with socket.create_connection(("127.0.0.1", small), TIMEOUT_S) as raw:
+        raw.sendall(f"GET {PREFIX}/health HTTP/1.1\r\n\r\n".encode())
+        assert raw.recv(4096).startswith(b"HTTP/1.1 421 ")
+
+
 def test_connections_are_limited_per_address(small: int) -> None:
     """An excess connection gets 429. Closed connections, including WebSockets, free their slots."""
     address = f"ws://127.0.0.1:{small}{PREFIX}/events/stream"

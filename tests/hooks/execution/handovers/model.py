@@ -36,7 +36,7 @@ Ran = tuple[str, int, int, Outcome | None]
 class Worker(Member):
     """A member, with the attempts that its worker remembers."""
 
-    def __init__(self, model: "Model", policy: dict[str, Any], old: "Worker | None") -> None:
+    def __init__(self, model: Model, policy: dict[str, Any], old: Worker | None) -> None:
         self.model = model
         self.policy = policy
         self.ended: list[Ran] = old.ended if old else []
@@ -51,7 +51,7 @@ class Worker(Member):
             self.become_quick()
         self._enter(old)
 
-    def _enter(self, old: "Worker | None") -> None:
+    def _enter(self, old: Worker | None) -> None:
         survivors = Survivors()
         running = old.running() if old else []
         for number, ran in enumerate([*self.ended, *running]):

@@ -54,7 +54,7 @@ def simulate(events: list[tuple[int, str]], takes_ms: int, **keys: object) -> li
 
 
 def model_per_key(
-    events: list[tuple[int, str]], takes_ms: int, keys: str, wait: "Wait"
+    events: list[tuple[int, str]], takes_ms: int, keys: str, wait: Wait
 ) -> list[Started]:
     """Model debounce or throttle: start only the newest waiting event of each key."""
     started: list[Started] = []

@@ -21,7 +21,7 @@ from tremula.client.connection import forks
 from tremula.client.connection.connector import LOCAL_ENDPOINTS, parse_endpoints
 from tremula.errors import Closed
 
-FORK_WITH_THREADS = "ignore:This process:DeprecationWarning"  # from Python 3.12
+FORK_WITH_THREADS = "ignore:This process:DeprecationWarning"
 FORKING = """
 import os, sys
 from cluster.client.blocking import open_client

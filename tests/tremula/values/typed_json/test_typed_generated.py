@@ -117,6 +117,6 @@ def test_no_value_arrives_changed(typed: tuple[Any, Any]) -> None:
     value, hint = typed
     try:
         data = encode_as(value, hint)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     assert describe(decode(json.loads(json.dumps(data)), hint)) == describe(value)

@@ -64,7 +64,7 @@ class EventStore(Requesting):
         timeout: Duration | None = None,
         timeout_ms: int | None = None,
         **wanted: Unpack[EventFilter],
-    ) -> AsyncGenerator[EventPage, None]:
+    ) -> AsyncGenerator[EventPage]:
         """Yield all pages of at most `limit` events. Concurrent events may be included."""
         cursor: int | None = None
         while True:

@@ -44,17 +44,12 @@ from tremula.protocol import LINEARIZABLE
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs and commands do not use jobs
-    from typing_extensions import TypeVar as TypeVarWithDefault
-
     from tremula.client.api.jobs.consumer import Jobs
     from tremula.jobs.options import JobOptions, QueueOptions
     from tremula.jobs.updates import Update
     from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 
-    Result_co = TypeVarWithDefault("Result_co", covariant=True, default=Any)
-else:
-    Result_co = TypeVar("Result_co", covariant=True)
-
+Result_co = TypeVar("Result_co", covariant=True, default=Any)
 P = ParamSpec("P")
 T = TypeVar("T")
 Input = TypeVar("Input")

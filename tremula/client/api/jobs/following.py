@@ -20,7 +20,7 @@ CHECK_EVERY_S: Final = 60.0
 """How long a job may be silent before its existence is checked. A deletion has no event."""
 
 
-async def follow(client: Requesting, queue: str, job_id: int) -> AsyncGenerator[Update, None]:
+async def follow(client: Requesting, queue: str, job_id: int) -> AsyncGenerator[Update]:
     """Implement `JobHandle.follow`."""
     reader, after = UpdateReader(), 0
     while True:

@@ -298,7 +298,7 @@ class _JobIntake(CompetingIntake):
                     await self._worker.learn_grace(int(event.key or 0))
         except HistoryChanged:
             await self._watch_cancellations()
-        except (Closed, Unauthorized):
+        except Closed, Unauthorized:
             pass  # The worker ends with the same error.
         except TremulaError as error:
             log.warning("the worker for queue %s will notice cancellations late: %s", queue, error)

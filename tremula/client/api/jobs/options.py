@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from tremula.values.units import Duration
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 Function = Callable[..., Any]
 Functions = Function | Sequence[Function] | Mapping[str, Function]
-HookSource: TypeAlias = "Function | HookGroup | ModuleType"
+type HookSource = Function | HookGroup | ModuleType
 
 
 class DefaultConcurrency(int):

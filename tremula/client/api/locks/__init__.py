@@ -136,7 +136,7 @@ class Election:
         """Return the leader, or None."""
         return (await self._read(wait))[0]
 
-    async def observe(self) -> AsyncGenerator[Contender | None, None]:
+    async def observe(self) -> AsyncGenerator[Contender | None]:
         """Yield the leader, or None, now and after each change of the leader or its value.
 
         An observer that lags skips leaders that have already resigned.

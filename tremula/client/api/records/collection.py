@@ -98,7 +98,7 @@ class Collection:
 
     def scan(
         self, index: str | None = None, *, prefix: Key = (), start: Key = (), end: Key = ()
-    ) -> AsyncGenerator[Record, None]:
+    ) -> AsyncGenerator[Record]:
         """Yield records in the order of an index, or else of their ids.
 
         `prefix` fixes the leading elements. The remaining ones run from `start` up to but excluding
@@ -162,7 +162,7 @@ class Collection:
                 key,
             )
 
-    async def _scan(self, name: str | None, scan: Scan) -> AsyncGenerator[Record, None]:
+    async def _scan(self, name: str | None, scan: Scan) -> AsyncGenerator[Record]:
         index = None if name is None else await self._ready_index(name)
         while (page := await scan.next_page(PAGE_RECORDS)) is not None:
             entries = page.entries if index is None else await self._read_records(index, page, scan)
