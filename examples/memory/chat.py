@@ -8,6 +8,7 @@ import http.client
 import json
 import os
 import time
+import urllib.error
 import urllib.request
 from typing import Any
 
@@ -86,8 +87,12 @@ def telegram(method: str, **arguments: object) -> Any:
         json.dumps(arguments).encode(),
         {"Content-Type": "application/json"},
     )
-    with urllib.request.urlopen(request, timeout=60) as answer:
-        return json.load(answer)["result"]
+    try:
+        with urllib.request.urlopen(request, timeout=60) as answer:
+            return json.load(answer)["result"]
+    except urllib.error.HTTPError as error:
+        error.close()  # it holds the connection
+        raise
 
 
 def fetch() -> None:
