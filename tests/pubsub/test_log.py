@@ -290,6 +290,7 @@ def test_a_malformed_batch_is_found(blob: bytes) -> None:
 
 
 def test_readers_and_retention_name_a_malformed_batch() -> None:
+    """A node that stops with this error repairs its state."""
     batch = log.Batch(4, 1, 3, 30, b"\x91" + pack(9)[:-1] + b"\xc1")
     with pytest.raises(log.MalformedBatch, match="from revision 4 "):
         batch.events(4, 1)

@@ -104,7 +104,7 @@ def test_a_page_and_a_history_are_written(tmp_path: Path, simulation: Simulation
         (("--workloads", "ttl,moon"), "'moon' is not a workload: choose from again, "),
         (("--workloads", "ttl", "--level", "core"), "use --level node"),
         (("--jobs", "0"), "at least 1"),
-        (("--nodes", "4"), "invalid choice: 4"),
+        (("--nodes", "4"), "invalid choice: '4'"),
         (("--level", "moon"), "invalid choice: 'moon'"),
     ],
 )
