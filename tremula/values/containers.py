@@ -30,4 +30,4 @@ def check_json_depth(value: object, text: str) -> None:
     """
     may_be_deep = text.count("[") + text.count("{") > _JSON_DEPTH_MAX
     if may_be_deep and any(islice(containers_by_depth(value), _JSON_DEPTH_MAX, None)):
-        raise RecursionError
+        raise RecursionError(f"it is nested more than {_JSON_DEPTH_MAX:,} levels deep")

@@ -187,7 +187,7 @@ def _parse_file(content: bytes, algorithm: str) -> Keys:
         key: Any = text
         if "BEGIN CERTIFICATE" in text:
             key = load_pem_x509_certificate(text.encode()).public_key()
-        return (PublicKey(jwt.Key.load(key, algorithm), is_only=True),)
+        return (PublicKey(_load(key, algorithm), is_only=True),)
     except _INVALID_KEY:
         raise ValueError(_no_key("it", algorithm)) from None
 
@@ -201,11 +201,17 @@ def _parse_jwks(document: dict[str, Any], algorithm: str) -> Keys:
     for member in members:
         if isinstance(member, dict) and member.get("use") != "enc":
             try:
-                key = jwt.Key.load(jwt.PyJWK(member, algorithm).key, algorithm)
+                key = _load(jwt.PyJWK(member, algorithm).key, algorithm)
                 keys.append(PublicKey(key, member.get("kid")))
             except _INVALID_KEY:
                 continue
     return tuple(keys)
+
+
+def _load(material: Any, algorithm: str) -> jwt.Key:
+    """Load a public key, or the public half of a private one."""
+    key = jwt.get_algorithm_by_name(algorithm).prepare_key(material)
+    return jwt.Key.load(key.public_key() if hasattr(key, "public_key") else key, algorithm)
 
 
 def _no_key(source: str, algorithm: str) -> str:

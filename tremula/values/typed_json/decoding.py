@@ -100,6 +100,8 @@ def decode_complete(data: Any, hint: Any, body: bytes | None = None) -> Any:
     document = numbers.DOCUMENT.set(None if body is None else numbers.Document(body, data))
     try:
         return decode(data, hint)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
     finally:
         numbers.DOCUMENT.reset(document)
         REQUIRES_KEYS.reset(token)

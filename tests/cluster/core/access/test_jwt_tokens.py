@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from cluster.core.config import ConfigError, load
 from tests.cluster.core.access.providers import (
@@ -129,6 +130,15 @@ async def test_an_unusable_key_file_is_reported(tmp_path: Path, content: bytes |
     assert idp.lines[0]["reason"] == "no_keys"
     path.write_bytes(PUBLIC)
     assert [each.level for each in await idp.findings()] == ["ok"]
+
+
+async def test_a_private_key_verifies_with_its_public_half(tmp_path: Path) -> None:
+    """A private RSA key has no method to verify a signature."""
+    key = rsa.generate_private_key(65_537, 2_048)
+    path = tmp_path / "keys"
+    path.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    idp = LoggingProvider(keys=str(path), algorithm="RS256")
+    assert await idp.accepts(signed_token(key, "RS256"))
 
 
 async def test_forged_and_malformed_tokens_are_refused(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """Typed values survive JSON."""
 
+import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, make_dataclass
@@ -26,6 +27,7 @@ from tests.tremula.values.typed_json.samples import (
 )
 from tremula import Run, WithEffects, put, start_workflow, workflow
 from tremula.values.typed_json import decode, encode, encode_as
+from tremula.values.typed_json.decoding import decode_complete
 
 Answer = Enum("Answer", {"UNKNOWN": None})
 Access = Flag("Access", "READ WRITE")
@@ -250,3 +252,10 @@ def test_the_slots_of_a_custom_type_are_compared() -> None:
     assert store_and_restore(Parcel(weight=2), Parcel).weight.grams == 2
     with pytest.raises(TypeError, match="grams"):
         encode_as(Parcel(weight=2.5), Parcel)
+
+
+def test_deep_data_does_not_fit() -> None:
+    """The parser accepts more levels than Python code can recurse through."""
+    body = b"[1.10," + b"[" * 1_500 + b"]" * 1_500 + b"]"
+    with pytest.raises(ValueError, match="nested too deeply"):
+        decode_complete(json.loads(body), tuple[Decimal, Any], body)
