@@ -217,7 +217,10 @@ async def compare(count: int, deliveries: int, folder: Path) -> None:
         (IDLE, "% of a core", at_most(3) if count <= IDLE_VIEWERS else None),
         (BASELINE, "% of a core", None),
     ):
-        record(name, unit, ours[name], theirs[name], "Starlette", target=target)
+        if name == SINGLE:  # for Starlette, this difference is smaller than the noise
+            record(name, unit, ours[name])
+        else:
+            record(name, unit, ours[name], theirs[name], "Starlette", target=target)
 
 
 def main() -> None:

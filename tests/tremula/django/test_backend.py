@@ -36,7 +36,7 @@ async def run_contract(python: str | Path, folder: Path) -> None:
 
 @pytest.mark.slow
 async def test_the_installed_django(tmp_path: Path) -> None:
-    """That is Django 6, with its own tasks framework."""
+    """The development environment has Django 6, with its own tasks framework."""
     await run_contract(sys.executable, tmp_path)
 
 
