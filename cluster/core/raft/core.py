@@ -196,13 +196,16 @@ class Core(Replicator):
         """Request a linearizable read: call `done(None)` once the local state is fresh enough."""
         self.new_reads.append(done)
 
-    def persisted(self, seconds: float) -> None:
+    def persisted(self, now: float, seconds: float) -> None:
         """Record an fsync, and its duration, which peers add to their timeouts."""
-        if self.is_leader and self._replicated_index > self.commit_index:
-            self._advance_commit()
-        if seconds >= self._stall or self._now > self._stall_until:
+        self._now = now
+        if seconds >= self._stall or now > self._stall_until:
             self._stall = min(seconds, STALL_MAX_S)
-            self._stall_until = self._now + STALL_REMEMBERED_S
+            self._stall_until = now + STALL_REMEMBERED_S
+        if self.is_leader and self._replicated_index > self.commit_index:
+            # The peers were faster, so no acknowledgement may follow that announces this commit.
+            self._advance_commit()
+            self._announce_commit(now, self._notice_at)
 
     def take_committed(self, count: int, bytes_max: int) -> list[LogEntry]:
         """Return the next committed entries to apply, in order."""

@@ -151,7 +151,7 @@ class RaftDriver:
         queue.clear()
 
     def _record_commit(self, now: float, seconds: float) -> None:
-        self.core.persisted(seconds)
+        self.core.persisted(now, seconds)
         self.disk.record(now, seconds)
         self.core.fsync_s = min(self.disk.current_s, STALL_MAX_S) if self.disk.is_slow else 0.0
         self._observe_fsync(seconds)

@@ -191,7 +191,7 @@ def test_entries_leave_before_the_fsync_and_acknowledgements_after() -> None:
     core.tick(nodes.now)
     assert core.commit_index == commit, "one durable copy of three is no quorum"
     core.log.commit()
-    core.persisted(0.0)
+    core.persisted(nodes.now, 0.0)
     assert core.commit_index == core.log.last.index
 
 
@@ -462,7 +462,7 @@ def test_proposals_wait_at_a_follower_for_a_session_with_the_leader() -> None:
 def test_a_slow_leader_disk_extends_election_timeouts() -> None:
     """Followers extend their election timeout when the leader reports a slow fsync."""
     nodes = ensemble_with_leader()
-    nodes.core("a").persisted(1.0)
+    nodes.core("a").persisted(nodes.now, 1.0)
     nodes.advance(TIMING.heartbeat)
     nodes.held |= {("a", "b"), ("a", "c")}
     nodes.pass_time(1.0)
@@ -475,7 +475,7 @@ def test_slow_follower_disks_extend_the_quorum_timeout() -> None:
     """The leader extends its check-quorum timeout when followers report a slow fsync."""
     nodes = ensemble_with_leader()
     for name in "bc":
-        nodes.core(name).persisted(1.0)
+        nodes.core(name).persisted(nodes.now, 1.0)
     nodes.advance(TIMING.heartbeat)
     nodes.isolate("a")
     nodes.pass_time(TIMING.election_max + 0.5)

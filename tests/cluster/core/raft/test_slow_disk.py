@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import permutations
 from random import Random
 
 import pytest
 
+from cluster.core.raft.disk_latency import STALL_S, DiskLatency
+from cluster.core.raft.driver import BackgroundCommit
+from cluster.core.raft.leader import COMMIT_NOTICE_S
 from simulation.core.faults import CoreFaults
 from simulation.core.world import World
 from simulation.options import Options
+from tests.cluster.core.raft.ensemble import Ensemble, ensemble_with_leader
 
 
 def calm_world(seed: int, fsync_s: float) -> World:
@@ -83,3 +88,57 @@ def test_a_leader_is_elected_although_each_fsync_takes_5_s(seed: int) -> None:
     world.at(28.0, lambda: set_fsync(0.0))
     world.run()
     assert leaders
+
+
+class ManualDisk:
+    """A disk that has just stalled, so its node commits in a thread. The test ends each commit."""
+
+    def __init__(self, nodes: Ensemble, name: str) -> None:
+        self._nodes = nodes
+        self._name = name
+        self._started: list[BackgroundCommit] = []
+        nodes.drivers[name].start_commit = self._started.append
+        nodes.drivers[name].disk.record(nodes.now, STALL_S)
+
+    def finish_commit(self) -> None:
+        background = self._started.pop()
+        background.commit.write()
+        background.seconds = 0.0
+        self._nodes.step(self._name)
+        self._nodes.settle()
+
+
+@pytest.mark.parametrize(("voters", "learners"), [("abc", ""), ("ab", "c"), ("a", "bc")])
+@pytest.mark.parametrize("through", "abc")
+def test_no_order_of_fsyncs_makes_a_node_wait_for_a_heartbeat(
+    voters: str, learners: str, through: str
+) -> None:
+    """If the leader's fsync ends last, no acknowledgement follows the commit."""
+    for order in permutations("abc"):
+        nodes = ensemble_with_leader(voters, learners)
+        disks = [ManualDisk(nodes, name) for name in order]
+        results = nodes.propose(through, "k")
+        nodes.settle()
+        for disk in disks:
+            disk.finish_commit()
+        assert results, order
+        nodes.advance(COMMIT_NOTICE_S)
+        assert [name for name in nodes.names if "k" not in nodes.values(name)] == [], order
+
+
+def test_the_first_inline_commit_after_a_stall_is_announced() -> None:
+    """An entry that was appended during the last commit in a thread is already acknowledged."""
+    nodes = ensemble_with_leader(learners="d")
+    nodes.with_waiters.update("bc")
+    for through in "bcb":  # so that the leader announces commits to them immediately
+        nodes.propose(through, "warm")
+        nodes.settle()
+    disk = ManualDisk(nodes, "a")
+    nodes.propose("b", "k")
+    nodes.settle()
+    results = nodes.change("a", "removed", "d")
+    nodes.settle()
+    nodes.drivers["a"].disk = DiskLatency()
+    disk.finish_commit()
+    assert results
+    assert {nodes.core(name).applied_index for name in "abc"} == {nodes.core("a").log.last.index}
