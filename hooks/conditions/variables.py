@@ -17,7 +17,6 @@ from hooks.conditions.clauses import EVENT_FIELDS, Read
 from hooks.limits import CONDITION_COST_MAX, CONDITION_VALUE_DEPTH_MAX
 from tremula.events.event import PublishedData
 from tremula.runtime.api.delivery import Delivery
-from tremula.values.containers import check_json_depth
 
 # The library's cost for a list item or map entry, in units of one string byte.
 ITEM_SIZE: Final = 128
@@ -174,10 +173,7 @@ def _document(payload: Mapping[str, object]) -> object:
 
 def _parsed(text: str) -> object:
     try:
-        found = _decode(text)
-        if len(text) > _SHALLOW_CHARS_MAX:
-            check_json_depth(found, text)
-        return found
+        return _decode(text)
     except RecursionError as error:
         raise NotJson("there is no json: lists and maps are nested too deeply") from error
     except ValueError as error:
@@ -188,7 +184,6 @@ def _reject_constant(name: str) -> object:
     raise ValueError(f"{name} is not JSON")
 
 
-_SHALLOW_CHARS_MAX: Final = 2_000  # each level takes two
 _JSON_OPENERS: Final = ("{", "[", '"')
 _DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant)
 """Shared, because `json.loads` with options builds a new decoder per call, doubling the cost."""

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
 from typing import Any, Final
 
 _CONTAINERS: Final = (list, tuple, dict)
-_JSON_DEPTH_MAX: Final = 1_000
 
 
 def containers_by_depth(value: object) -> Iterator[list[Any]]:
@@ -21,13 +19,3 @@ def containers_by_depth(value: object) -> Iterator[list[Any]]:
             for item in (container.values() if isinstance(container, dict) else container)
             if isinstance(item, _CONTAINERS)
         ]
-
-
-def check_json_depth(value: object, text: str) -> None:
-    """Raise RecursionError if a value, whose JSON is `text`, is nested too deeply.
-
-    The limit of Python's parser depends on the size of the stack, so machines would disagree.
-    """
-    may_be_deep = text.count("[") + text.count("{") > _JSON_DEPTH_MAX
-    if may_be_deep and any(islice(containers_by_depth(value), _JSON_DEPTH_MAX, None)):
-        raise RecursionError(f"it is nested more than {_JSON_DEPTH_MAX:,} levels deep")

@@ -12,7 +12,6 @@ from cluster.cli.console.outcome import Failure
 from cluster.cli.console.times import show_time
 from cluster.cli.framework.session import Cli, Wide
 from tremula.events.topics import did_you_mean
-from tremula.values.containers import check_json_depth
 
 COLUMNS = ("rule", "about", "asks", "mode", "refused", "passed", "nodes", "note")
 FIRST_COLUMNS = ("rule", "about", "mode", "refused", "passed", "note")
@@ -152,9 +151,7 @@ def _schema(given: str | None) -> object:
         return None
     try:
         text = Path(given[1:]).read_bytes() if given.startswith("@") else given
-        schema = json.loads(text)
-        check_json_depth(schema, json.dumps(schema))
-        return schema
+        return json.loads(text)
     except OSError as error:
         raise Failure(f"--schema: {given[1:]} cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError) as error:

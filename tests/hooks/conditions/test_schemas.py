@@ -38,7 +38,9 @@ def validate(schema: dict[str, Any], payload: bytes) -> bool | str | ConditionFa
         ('{"price": 1, "day": "tomorrow"}', '/day: "tomorrow" is not a "date"'),
         ('{"price": 1, "a/b": "long"}', '/a~1b: "long" is longer than 2 characters'),
         ("apples", "there is no json: Expecting value: line 1 column 1 (char 0)"),
-        ("[" * 1_001 + "]" * 1_001, "there is no json: lists and maps are nested too deeply"),
+        pytest.param(
+            "[" * 65_000, "there is no json: lists and maps are nested too deeply", id="too deep"
+        ),
         ("\xff", "there is no json: the payload is not text"),
     ],
 )
@@ -50,6 +52,11 @@ def test_a_violation_is_reported_with_its_path(payload: str, expected_text: str)
 def test_a_valid_payload_passes() -> None:
     """Additional properties are allowed."""
     assert validate(PRICE, b'{"price": 1.2, "day": "2026-12-23", "more": []}') is True
+
+
+def test_a_payload_may_be_as_deep_as_the_parser_allows() -> None:
+    """As in 0.8, Tremula has no limit of its own for parts that the schema does not describe."""
+    assert validate(PRICE, b'{"price": 1, "more": %b}' % (b"[" * 2_000 + b"]" * 2_000)) is True
 
 
 def test_a_long_value_is_truncated() -> None:

@@ -64,9 +64,6 @@ async def test_a_trigger_runs_once_per_cluster_and_matching_handler(clock: MockC
         pytest.param(
             "hooks.kv.write_committed", b"[%b1]" % (b"1," * 30_000), "malformed", id="many values"
         ),
-        pytest.param(
-            "hooks.kv.write_committed", b"[" * 9_000 + b"]" * 9_000, "malformed", id="too deep"
-        ),
     ],
 )
 async def test_a_trigger_that_would_do_nothing_is_refused(

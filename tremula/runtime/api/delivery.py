@@ -26,7 +26,6 @@ from tremula.events.event import Event, PublishedData
 from tremula.events.key_changes import KEY_CHANGED, RESET, KeyChange
 from tremula.events.topics import is_reserved
 from tremula.values import exact_json, zoned_json
-from tremula.values.containers import check_json_depth
 
 TRIGGER_TOPIC: Final = TRIGGERED
 TRIGGER_HEADER: Final = TRIGGERED_TOPIC_HEADER
@@ -187,9 +186,7 @@ def payload_bytes(topic: str, payload: object) -> bytes:
             if exact_json.count_values(text) > _JSON_VALUES_MAX:
                 raise ValueError(f"it has too many values: the limit is {_JSON_VALUES_MAX:,}")
             payload = exact_json.loads(text)
-        encoded = exact_json.dumps({} if payload is None else payload, allow_nan=False)
-        check_json_depth(payload, encoded)
-        return encoded.encode()
+        return exact_json.dumps({} if payload is None else payload, allow_nan=False).encode()
     except RecursionError as error:
         raise ValueError("it is nested too deep") from error
 

@@ -7,7 +7,13 @@ import json
 import pytest
 
 from tremula.events.event import Event
-from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
+from tremula.runtime.api.delivery import (
+    TRIGGER_HEADER,
+    TRIGGER_TOPIC,
+    Delivery,
+    payload_bytes,
+    to_delivery,
+)
 from tremula.values import exact_json
 
 TOTAL = b'{"total":1}'
@@ -67,3 +73,14 @@ def test_a_cloud_event_has_plain_numbers() -> None:
     delivery = to_delivery(event("orders", b'{"total":1.10}', "application/json", None))
     assert json.dumps(delivery.cloud_event("c")["data"]) == '{"total": 1.1}'
     assert exact_json.dumps(delivery.exact_cloud_event("c")["data"]) == '{"total": 1.10}'
+
+
+def test_only_the_stack_limits_the_depth_of_a_triggered_payload() -> None:
+    """Beyond that, the error is one that a trigger reports as malformed."""
+    deep = b"[" * 2_000 + b"]" * 2_000
+    assert payload_bytes(WRITTEN, deep) == deep
+    too_deep: list[object] = []
+    for _ in range(200_000):
+        too_deep = [too_deep]
+    with pytest.raises(ValueError, match="nested too deep"):
+        payload_bytes(WRITTEN, too_deep)
