@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
         ("from cluster import client", "client.open_client is tremula.open_trio_client"),
         ("import cluster.client.blocking", "cluster.client.blocking.BlockingJob is tremula.Job"),
         ("from cluster.client.jobs.handle import Job", "Job is tremula.TrioJob"),
+        ("from cluster.client.client import Entry, Page", "Entry is tremula.Entry"),
         ("from cluster.client.effects import put", "put('k', 'v') == tremula.put('k', 'v')"),
         ("from cluster.errors import Rejected", "Rejected is tremula.Rejected"),
         ("from hooks.effects import put", "put is tremula.put"),

@@ -16,14 +16,13 @@ from __future__ import annotations
 import json
 import re
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from copy import copy
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Unpack
 
-from tremula.client.api import effects
 from tremula.client.api.admin.hooks import Handled, Hooks, RunningHooks
 from tremula.client.api.admin.schedules import Schedules
 from tremula.client.api.admin.tokens import Tokens
@@ -36,20 +35,14 @@ from tremula.client.api.events.subscription import Start, Subscription, is_reque
 from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.groups.group import Group
 from tremula.client.api.jobs import Queueing
+from tremula.client.api.key_value import KeyValue
 from tremula.client.api.leases.lease import Lease
-from tremula.client.api.leases.requests import LeaseOrId, Leases, ttl_of
+from tremula.client.api.leases.requests import Leases, ttl_of
 from tremula.client.api.locks import Locking
 from tremula.client.api.requesting import TimeoutOptions, in_ms, join_pages, with_veto_override
-from tremula.client.api.results import (
-    Decided,
-    Entry,
-    LogPage,
-    Member,
-    Page,
-    Written,
-    entry_from_wire,
-    event_from_wire,
-)
+from tremula.client.api.results import Entry as Entry  # 0.2 defined it and `Page` here
+from tremula.client.api.results import LogPage, Member, event_from_wire
+from tremula.client.api.results import Page as Page
 from tremula.client.connection.call import Done
 from tremula.client.connection.connector import Connector, Endpoint, Endpoints
 from tremula.client.connection.drivers import Driver
@@ -60,10 +53,9 @@ from tremula.client.connection.environment import (
 )
 from tremula.client.connection.options import ClientOptions
 from tremula.client.connection.renewer import Renewer
-from tremula.effects import Effect
 from tremula.errors import Malformed, TremulaError, unwrap_single
 from tremula.lazy_imports import trio
-from tremula.protocol import IDEMPOTENT, LINEARIZABLE, prefix_range, range_within
+from tremula.protocol import IDEMPOTENT, LINEARIZABLE
 from tremula.requests import PROPOSED, TRACED
 from tremula.runtime.tasks import causes, tracing
 from tremula.values.units import Duration
@@ -78,11 +70,17 @@ if TYPE_CHECKING:  # most programs never need them
     from tremula.records.indexes import Codec, Index
     from tremula.records.tuples import Key, Subspace
 
-T = TypeVar("T")
-
 
 class Client(
-    AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queueing, RunningHooks, Locking
+    AsyncCallTypes,
+    Calling,
+    KeyValue,
+    Publishing,
+    RequestReply,
+    EventStore,
+    Queueing,
+    RunningHooks,
+    Locking,
 ):
     """A cluster client for trio. Every method may raise a `TremulaError`."""
 
@@ -210,165 +208,6 @@ class Client(
         if self._key is not None and name in PROPOSED:
             name, args = IDEMPOTENT, [*self._key, name, args]
         return name, args, trace
-
-    async def put(
-        self,
-        key: str,
-        value: object,
-        *,
-        ttl: Duration | None = None,
-        ttl_ms: int | None = None,
-        expected_revision: int | None = None,
-        lease: LeaseOrId | None = None,
-        keep_ttl: bool = False,
-        **wait: Unpack[TimeoutOptions],
-    ) -> int:
-        """Write a key and return the revision. A value other than bytes or a string becomes JSON.
-
-        The key expires after `ttl`, such as "1h", or with `lease`, a `Lease` or its id. With
-        `expected_revision`, the key must be at that revision; 0 means that it must not exist.
-        With `keep_ttl`, an existing key keeps its TTL or lease, whatever else is given.
-        """
-        effect = effects.put(
-            key, value, ttl=ttl, ttl_ms=ttl_ms, expected_revision=expected_revision, lease=lease,
-            keep_ttl=keep_ttl,
-        )  # fmt: skip
-        return int(await self.request(*effect, **wait))
-
-    async def delete(
-        self, key: str, *, expected_revision: int | None = None, **wait: Unpack[TimeoutOptions]
-    ) -> int:
-        """Delete a key. Return the revision, or 0 if the key did not exist."""
-        effect = effects.delete(key, expected_revision=expected_revision)
-        return int(await self.request(*effect, **wait))
-
-    async def increment(
-        self,
-        key: str,
-        amount: int = 1,
-        *,
-        ttl: Duration | None = None,
-        ttl_ms: int | None = None,
-        lease: LeaseOrId | None = None,
-        **wait: Unpack[TimeoutOptions],
-    ) -> int:
-        """Add to the integer in a key, and return the sum. Concurrent increments never conflict.
-
-        A missing key counts as 0, and gets the `ttl` or `lease`. An existing one keeps its own.
-        """
-        effect = effects.increment(key, amount, ttl=ttl, ttl_ms=ttl_ms, lease=lease)
-        return int((await self.request(*effect, **wait))[1])
-
-    async def batch(
-        self, operations: Iterable[Effect | Sequence[Any]], **wait: Unpack[TimeoutOptions]
-    ) -> Written:
-        """Apply effects atomically. A batch can contain any effect except `txn`."""
-        return Written(*await self.request("batch", [effects.items(operations)], **wait))
-
-    async def txn(
-        self,
-        compares: Iterable[Sequence[Any]],
-        then: Iterable[Effect | Sequence[Any]] = (),
-        otherwise: Iterable[Effect | Sequence[Any]] = (),
-        *,
-        thens: Iterable[Sequence[Any]] = (),
-        elses: Iterable[Sequence[Any]] = (),
-        **wait: Unpack[TimeoutOptions],
-    ) -> Decided:
-        """Atomically apply `then` if every `compare(...)` holds, and `otherwise` if not."""
-        # `thens` and `elses` are older names for the two branches.
-        name, args = effects.txn(compares, then or thens, otherwise or elses)
-        succeeded, results = await self.request(name, args, **wait)
-        asked = args[1 if succeeded else 2]
-        return Decided(succeeded, [_result(*each) for each in zip(asked, results, strict=True)])
-
-    @overload
-    async def get(
-        self, key: str, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
-    ) -> Entry | None: ...
-    @overload
-    async def get(
-        self, key: str, type: type[T], *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
-    ) -> T | None: ...
-    @overload
-    async def get(
-        self, key: str, type: object, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
-    ) -> Any: ...
-    async def get(
-        self,
-        key: str,
-        type: object = None,
-        *,
-        level: str = LINEARIZABLE,
-        **wait: Unpack[TimeoutOptions],
-    ) -> Entry | Any | None:
-        """Return a key's entry, or with `type` its value as that type. A missing key gives None.
-
-        Raises ValueError if the value does not fit the type.
-        `level="local"` reads the connected node and may be stale.
-        """
-        row = await self.request("get", [key, level], **wait)
-        if row is None or type is None:
-            return None if row is None else entry_from_wire(row)
-        from tremula.runtime.api.value_types import decode_value  # slow to import
-
-        return decode_value(key, row[1], type)
-
-    async def range(
-        self,
-        start: str = "",
-        end: str | None = "",
-        *,
-        prefix: str | None = None,
-        limit: int | None = None,
-        after: str | None = None,
-        keys_only: bool = False,
-        level: str = LINEARIZABLE,
-        **wait: Unpack[TimeoutOptions],
-    ) -> Page:
-        """Return one page of the keys with `prefix`, from `start` up to but excluding `end`.
-
-        An empty `end` means no upper bound. For the next page, pass the last key as `after`.
-        """
-        if prefix is not None:
-            start, end = range_within(prefix, start, end)
-        args = [start, end, limit, after, keys_only, level]
-        rows, more, revision = await self.request("range", args, **wait)
-        return Page([entry_from_wire(row) for row in rows], more, revision)
-
-    async def every_key(
-        self,
-        prefix: str = "",
-        *,
-        keys_only: bool = False,
-        level: str = LINEARIZABLE,
-        **wait: Unpack[TimeoutOptions],
-    ) -> AsyncGenerator[Entry]:
-        """Yield all keys with `prefix` in order.
-
-        Keys are read page by page. If concurrent writes make the pages inconsistent, it logs a
-        warning.
-        """
-        from tremula.client.api.records.scans import Scan
-
-        scan = Scan(self, prefix_range(prefix), level=level, **wait)
-        while (page := await scan.next_page(keys_only=keys_only)) is not None:
-            for entry in page.entries:
-                yield entry
-
-    async def count(
-        self,
-        start: str = "",
-        end: str | None = "",
-        *,
-        prefix: str | None = None,
-        level: str = LINEARIZABLE,
-        **wait: Unpack[TimeoutOptions],
-    ) -> int:
-        """Count the keys with `prefix`, from `start` up to but excluding `end`."""
-        if prefix is not None:
-            start, end = range_within(prefix, start, end)
-        return int(await self.request("count", [start, end, level], **wait))
 
     async def read_events(
         self,
@@ -584,12 +423,6 @@ async def open_trio_client(
 
 
 open_client = open_trio_client  # its name until 0.4
-
-
-def _result(item: list[Any], result: Any) -> Any:
-    if item[0] == "increment":
-        return int(result[1])
-    return entry_from_wire(result) if item[0] == "get" and result is not None else result
 
 
 def record_exit_error(client: Client, error: BaseException) -> None:
