@@ -22,7 +22,7 @@ Choices = Mapping[str, tuple[int, ...]]
 
 RAFT_LIMITS: Choices = {
     "raft.entry_operations_max": (1, 3),
-    "cluster.core.raft.core:CATCH_UP_ENTRIES_MAX": (16,),
+    "cluster.core.raft.leader:CATCH_UP_ENTRIES_MAX": (16,),
     "cluster.core.raft.core:STEP_BYTES_MAX": (200, 1_000),
     "cluster.core.raft.core:UNAPPLIED_ENTRIES_MAX": (8, 32),
     "cluster.core.raft.driver:APPLY_BYTES_MAX": (1, 300),

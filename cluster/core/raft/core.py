@@ -16,13 +16,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
+from cluster.core.raft import member_changes
 from cluster.core.raft.batch_delay import BatchDelay
 from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR
 from cluster.core.raft.disk_latency import STALL_REMEMBERED_S
 from cluster.core.raft.entry_format import VERSION, seal
 from cluster.core.raft.leader import Replicator
 from cluster.core.raft.log import LogEntry
-from cluster.core.raft.membership import CHANGES_SINCE, Change, Membership, is_member_text
+from cluster.core.raft.membership import CHANGES_SINCE, Change, Membership
 from cluster.core.raft.messages import STALL_MAX_S, Message
 from cluster.core.raft.proposals import Done, Forwarded, Proposal, Proposals, overloaded
 from cluster.core.raft.versions import EntryVersions, Support
@@ -31,8 +32,6 @@ from tremula.errors import LeaderChanged, NoLeader, NotLeader, Rejected
 ReadDone = Callable[[object], None]
 """Called once: with None when the local state is fresh enough, or with a TremulaError."""
 
-CATCH_UP_ENTRIES_MAX = 256
-"""A learner is promoted only if it lags by at most this many entries (thesis §4.2.1)."""
 UNAPPLIED_ENTRIES_MAX = 512
 """With this many unapplied entries the leader stops appending, and proposals accumulate."""
 STEP_BYTES_MAX = 4 << 20
@@ -109,11 +108,6 @@ class Core(Replicator):
         if member.role == "learner":
             return "learner"
         return "candidate" if self.is_candidate else "follower"
-
-    @property
-    def ready_to_lead(self) -> bool:
-        """Whether this node leads and has applied its term's first entry, and so all older ones."""
-        return self.is_leader and self.applied_index >= self._term_started_at
 
     def is_connected(self, name: str) -> bool:
         """Return whether this node has a connection to a peer."""
@@ -457,9 +451,8 @@ class Core(Replicator):
 
     def change_members(self, change: Change, name: str, uid: str, address: str, done: Done) -> None:
         """Append one single-server change (thesis §4.1), or refuse it with a reason."""
-        refusal = self._refusal(change, name)
-        if change in ("added_learner", "moved") and not all(map(is_member_text, (name, address))):
-            refusal = Rejected("malformed", "a name or address is empty or too long")
+        agreed = self.versions.newest(self._progress)
+        refusal = member_changes.check(self, change, name, address, agreed)
         if refusal is not None:
             done(refusal)
             return
@@ -473,60 +466,10 @@ class Core(Replicator):
             members = self.members.without(name)
         affected = members.get(name) or self.members.get(name)
         address = affected.address if affected is not None else address
-        agreed = self.versions.newest(self._progress)
         version = agreed if agreed >= CHANGES_SINCE else HEADER_VERSION
         fields = change, name, address, members.encode()
         command = MEMBERSHIP + self._stamped(*fields, version=version)
         self.proposals.wait(self._add_entry(command, self.term), self.term, 0, [done])
-
-    def _refusal(self, change: Change, name: str) -> Exception | None:
-        member = self.members.get(name)
-        if not self.is_leader:
-            return NotLeader(self.leader)
-        if not self.ready_to_lead or self.members_index > self.applied_index:
-            return Rejected("membership_change_pending", "another change is not yet committed")
-        if change == "added_learner" and member is not None:
-            return Rejected("member_exists", f"{name} is already a {member.role}")
-        if change != "added_learner" and member is None:
-            return Rejected("unknown_member", f"{name} is not a member of this cluster")
-        if change == "promoted":
-            return self._promotion_refusal(name)
-        if change == "moved" and self.versions.newest(self._progress) < CHANGES_SINCE:
-            return Rejected("unknown_operation", "upgrade all members before moving one")
-        return self._removal_refusal(name) if change == "removed" else None
-
-    def _removal_refusal(self, name: str) -> Exception | None:
-        if name == self.name:
-            return Rejected("member_leads", f"{name} leads: transfer leadership first")
-        remaining = self.members.without(name)
-        silent = [v for v in remaining.voters if v != self.name and not self.is_responsive(v)]
-        if name in self.members.voters and len(remaining.voters) - len(silent) < remaining.quorum:
-            # Neither the removal nor any later entry could commit.
-            detail = f"without {name} too few voters respond: {', '.join(silent)} do not"
-            return Rejected("quorum_at_risk", f"{detail}; repair or remove them first")
-        return None
-
-    def is_responsive(self, name: str) -> bool:
-        """Return whether a peer responded to this leader within an election timeout."""
-        return self._now - self._progress[name].heard_at < self._response_timeout()
-
-    def _response_timeout(self) -> float:
-        return self.timing.election_max + max(self._stall, self._peer_stall)
-
-    def has_caught_up(self, name: str) -> bool:
-        """Return whether a peer is known to have nearly all of this leader's log."""
-        progress = self._progress[name]
-        lag = self.log.last.index - progress.match
-        return not (progress.snapshotting or progress.probing) and lag <= CATCH_UP_ENTRIES_MAX
-
-    def _promotion_refusal(self, name: str) -> Exception | None:
-        if name in self.members.voters:
-            return Rejected("member_exists", f"{name} is already a voter")
-        progress = self._progress[name]
-        if not (progress.connected and self.is_responsive(name) and self.has_caught_up(name)):
-            lag = self.log.last.index - progress.match
-            return Rejected("member_lags", f"{name} lacks {lag} entries, wait and try again")
-        return None
 
     # --- leadership ---
 

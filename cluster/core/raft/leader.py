@@ -24,6 +24,8 @@ from cluster.core.raft.messages import NUMBER_MAX, STALL_MAX_S, Message
 from cluster.core.raft.reads import ReadRounds
 from cluster.core.raft.replication import BATCH_BYTES, BATCH_ENTRIES, ReplicationProgress
 
+CATCH_UP_ENTRIES_MAX = 256
+"""A learner is promoted only if it lags by at most this many entries (thesis §4.2.1)."""
 COMMIT_NOTICE_S = 0.001
 """How long a commit notice may be delayed if no client of that follower waits for it.
 
@@ -84,6 +86,11 @@ class Replicator(Consensus):
         return self._progress
 
     @property
+    def ready_to_lead(self) -> bool:
+        """Whether this node leads and has applied its term's first entry, and so all older ones."""
+        return self.is_leader and self.applied_index >= self._term_started_at
+
+    @property
     def read_round(self) -> int:
         """The number of this term's newest round of reads, which peers echo."""
         return self._rounds.number
@@ -106,6 +113,19 @@ class Replicator(Consensus):
             for name, progress in self._progress.items()
             if not self._connected.get(name) or progress.active_at < self._now - seconds
         ]
+
+    def is_responsive(self, name: str) -> bool:
+        """Return whether a peer responded to this leader within an election timeout."""
+        return self._now - self._progress[name].heard_at < self._response_timeout()
+
+    def _response_timeout(self) -> float:
+        return self.timing.election_max + max(self._stall, self._peer_stall)
+
+    def has_caught_up(self, name: str) -> bool:
+        """Return whether a peer is known to have nearly all of this leader's log."""
+        progress = self._progress[name]
+        lag = self.log.last.index - progress.match
+        return not (progress.snapshotting or progress.probing) and lag <= CATCH_UP_ENTRIES_MAX
 
     def _on_elected(self, now: float) -> None:
         self._term_started_at = self.log.last.index

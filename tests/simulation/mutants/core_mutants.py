@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
+from unittest.mock import patch
 
+from cluster.core.raft import member_changes
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.core import Core
 from cluster.core.raft.driver import RaftDriver
@@ -55,14 +57,12 @@ class OwnCopyAtOnce(Core):
 class OverlappingChanges(Core):
     """Membership changes do not wait for each other (defect D)."""
 
-    def _refusal(self, change: Any, name: str) -> Exception | None:
-        index, self.members_index = self.members_index, 0
-        refusal = super()._refusal(change, name)
-        self.members_index = index
-        return refusal
-
-    def _promotion_refusal(self, name: str) -> Exception | None:
-        return None
+    def change_members(self, *arguments: Any) -> None:
+        with (
+            patch.object(member_changes, "_is_change_pending", lambda _: not self.ready_to_lead),
+            patch.object(member_changes, "_check_promotion", lambda *_: None),
+        ):
+            super().change_members(*arguments)
 
 
 class AnybodysVote(Core):

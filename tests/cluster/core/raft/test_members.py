@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.core.raft.core import CATCH_UP_ENTRIES_MAX
+from cluster.core.raft.leader import CATCH_UP_ENTRIES_MAX
 from tests.cluster.core.raft.ensemble import TIMING, Ensemble, ensemble_with_leader, hold
 from tremula.errors import LeaderChanged, NoLeader, NotLeader, Rejected
 

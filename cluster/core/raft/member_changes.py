@@ -1,0 +1,56 @@
+"""Decide whether a leader may append a change of the members (thesis §4). Pure code."""
+
+from __future__ import annotations
+
+from cluster.core.raft.leader import Replicator
+from cluster.core.raft.membership import CHANGES_SINCE, Change, is_member_text
+from tremula.errors import NotLeader, Rejected
+
+
+def check(
+    node: Replicator, change: Change, name: str, address: str, entry_version: int
+) -> Exception | None:
+    """Return why a change is refused, if it is. All members support `entry_version`."""
+    if change in ("added_learner", "moved") and not all(map(is_member_text, (name, address))):
+        return Rejected("malformed", "a name or address is empty or too long")
+    if not node.is_leader:
+        return NotLeader(node.leader)
+    if _is_change_pending(node):
+        return Rejected("membership_change_pending", "another change is not yet committed")
+    member = node.members.get(name)
+    if change == "added_learner" and member is not None:
+        return Rejected("member_exists", f"{name} is already a {member.role}")
+    if change != "added_learner" and member is None:
+        return Rejected("unknown_member", f"{name} is not a member of this cluster")
+    if change == "promoted":
+        return _check_promotion(node, name)
+    if change == "moved" and entry_version < CHANGES_SINCE:
+        return Rejected("unknown_operation", "upgrade all members before moving one")
+    return _check_removal(node, name) if change == "removed" else None
+
+
+def _is_change_pending(leader: Replicator) -> bool:
+    """A new leader cannot know until it has applied the entries of earlier terms."""
+    return not leader.ready_to_lead or leader.members_index > leader.applied_index
+
+
+def _check_promotion(leader: Replicator, name: str) -> Exception | None:
+    if name in leader.members.voters:
+        return Rejected("member_exists", f"{name} is already a voter")
+    progress = leader.progress()[name]
+    if not (progress.connected and leader.is_responsive(name) and leader.has_caught_up(name)):
+        lag = leader.log.last.index - progress.match
+        return Rejected("member_lags", f"{name} lacks {lag} entries, wait and try again")
+    return None
+
+
+def _check_removal(leader: Replicator, name: str) -> Exception | None:
+    if name == leader.name:
+        return Rejected("member_leads", f"{name} leads: transfer leadership first")
+    remaining = leader.members.without(name)
+    silent = [v for v in remaining.voters if v != leader.name and not leader.is_responsive(v)]
+    if name in leader.members.voters and len(remaining.voters) - len(silent) < remaining.quorum:
+        # Neither the removal nor any later entry could commit.
+        detail = f"without {name} too few voters respond: {', '.join(silent)} do not"
+        return Rejected("quorum_at_risk", f"{detail}; repair or remove them first")
+    return None
