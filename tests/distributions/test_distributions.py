@@ -62,7 +62,7 @@ async def test_the_client_alone_is_small_and_complete(tmp_path: Path, versions: 
     pins = [each.replace(">=", "==") for each in ranges if is_old]
     environment.install(build(CLIENT, tmp_path), *pins)
     assert len(list(environment.packages.glob("*.dist-info"))) <= 10
-    assert sum(path.stat().st_size for path in environment.packages.rglob("*")) <= 18_000_000
+    assert sum(path.stat().st_size for path in environment.packages.rglob("*")) <= 17_000_000
     assert run(environment, "-c", IMPORT_ALL).stderr == ""
     assert b"--reload" in help_of(environment.python.with_name("tremula-worker"))
     node = previous_release(tmp_path / "release") if is_old else {}
