@@ -45,7 +45,7 @@ def main() -> int:
         extract(root, options.release)
         if options.release == EXCEPTIONS["release"]:
             apply_edits(root)
-            for commit in SCOPE["races"]:
+            for commit in SCOPE["test_fixes"]:
                 apply_commit(root, commit, moves)
         prune_tests(root)
         install_current_code(root, current)

@@ -25,7 +25,8 @@ from pathlib import Path
 
 # The numbers of seccomp, fsync and fdatasync.
 _SYSCALLS = {"x86_64": (317, 74, 75), "aarch64": (277, 82, 83)}
-_PIDFD_OPEN = 434  # on all of them; portable builds of Python lack `os.pidfd_open`
+# The number of pidfd_open on every architecture. Portable builds of Python lack `os.pidfd_open`.
+_PIDFD_OPEN = 434
 # From linux/prctl.h, linux/filter.h and linux/seccomp.h.
 _SET_NO_NEW_PRIVS, _SET_MODE_FILTER = 38, 1
 _LOAD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
