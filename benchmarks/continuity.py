@@ -22,7 +22,7 @@ import trio
 import typer
 
 from benchmarks.peers.figures import benchmark, record
-from benchmarks.peers.restate_cluster import restate_cluster
+from benchmarks.peers.restate_cluster import restate_cluster, signal_program
 from benchmarks.peers.targets import at_most
 from tests.harness.processes import NAMES, RealCluster
 from tests.harness.worker_processes import WorkerProcess
@@ -122,7 +122,7 @@ async def restate(server: str, python: str, scenario: str, folder: Path) -> Asyn
 
     async def disturb() -> None:
         pids = cluster.services if victim == "worker" else cluster.servers
-        send_signal(pids[victim == "follower"], SIGNALS[verb])
+        signal_program(pids[victim == "follower"], SIGNALS[verb])
 
     async with restate_cluster(server, python, folder) as cluster:
         limits = httpx.Limits(max_connections=None)
@@ -165,11 +165,13 @@ async def longest_wait_s(
     return max(waits_s)
 
 
-def main(only: list[str] | None = None, server: str = "", python: str = "python") -> None:
+def main(
+    only: list[str] | None = None, server: str = "", python: str = "python", rounds: int = 1
+) -> None:
     if unknown := set(only or ()) - SCENARIOS.keys():
         raise typer.BadParameter(f"expected one of {', '.join(SCENARIOS)}, got {unknown.pop()}")
     with benchmark("continuity") as folder:
-        for scenario in only or SCENARIOS:
+        for scenario in [*(only or SCENARIOS)] * rounds:
             label, target_s = SCENARIOS[scenario]
             ours, theirs = trio.run(longest_wait_s, tremula, scenario, folder), None
             if server and scenario in COMPARED:

@@ -35,10 +35,10 @@ PARTS = {
     "orders": Part(85, ["PostgreSQL"], ["orders --rounds {5|1}", f"orders --only zones {ROUNDS}"]),
     "restate": Part(55, RESTATE, [f"totals --python PYTHON --events {{4000|200}} {ROUNDS}"]),
     "failures": Part(
-        140,
+        370,
         RESTATE,
         [
-            f"continuity --server restate-server --python PYTHON {FAILURES}",
+            f"continuity --server restate-server --python PYTHON {FAILURES} {ROUNDS}",
             f"lost-workers --only overlap {ROUNDS}",
         ],
     ),

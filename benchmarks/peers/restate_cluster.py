@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
@@ -22,8 +23,14 @@ SETTLE_S = 10  # for the servers to replicate their metadata and to share the pa
 
 class RestateCluster(NamedTuple):
     ingress: str  # the URL of the last server
-    servers: list[int]  # process ids
+    servers: list[int]  # process ids, for `signal_program`
     services: list[int]
+
+
+def signal_program(pid: int, number: int) -> None:
+    """Signal a whole process group: npm's `restate-server` runs the server as its child."""
+    with suppress(ProcessLookupError):
+        os.killpg(pid, number)
 
 
 @contextmanager
@@ -38,7 +45,7 @@ def _running(command: Sequence[str], variables: Mapping[str, str], folder: Path)
         try:
             yield process.pid
         finally:
-            process.kill()
+            signal_program(process.pid, signal.SIGKILL)
 
 
 def start_server(
