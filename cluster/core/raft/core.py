@@ -169,6 +169,7 @@ class Core(Replicator):
             self._leaderless_since = now
             self.proposals.lost_leader(name)
             self._postpone_forwarded_reads(name)
+            self._refresh_at = float("-inf")  # so that its next message retries them
 
     def delays_append(self, now: float) -> bool:
         """Return whether proposals should wait for more. The first call starts the wait."""

@@ -127,7 +127,7 @@ class RaftDriver:
         self.deadline = min(core.deadline(), self.apply_at)
         if self._background is not None:
             self.deadline = min(self.deadline, self._background.hangs_at)
-        elif core.after_fsync:
+        elif core.after_fsync or core.before_fsync:
             return True
         return has_work or (self.apply_at == inf and self._can_apply())
 

@@ -153,7 +153,7 @@ def test_a_follower_retries_a_read_after_a_disconnect() -> None:
     assert results == []
     nodes.held.clear()
     nodes.join("a", "b")
-    nodes.pass_time(2 * TIMING.heartbeat)
+    nodes.settle()  # without a heartbeat
     assert results == [None]
 
 

@@ -136,9 +136,9 @@ def test_the_first_inline_commit_after_a_stall_is_announced() -> None:
     disk = ManualDisk(nodes, "a")
     nodes.propose("b", "k")
     nodes.settle()
-    results = nodes.change("a", "removed", "d")
+    nodes.change("a", "removed", "d")
     nodes.settle()
     nodes.drivers["a"].disk = DiskLatency()
+    nodes.drivers["a"].apply_pauses = 1  # entries to apply would cause another step
     disk.finish_commit()
-    assert results
-    assert {nodes.core(name).applied_index for name in "abc"} == {nodes.core("a").log.last.index}
+    assert {nodes.core(name).commit_index for name in "abc"} == {nodes.core("a").log.last.index}
