@@ -453,7 +453,7 @@ class Core(Replicator):
     def change_members(self, change: Change, name: str, uid: str, address: str, done: Done) -> None:
         """Append one single-server change (thesis §4.1), or refuse it with a reason."""
         agreed = self.versions.newest(self._progress)
-        refusal = member_changes.check(self, change, name, address, agreed)
+        refusal = member_changes.find_refusal(self, change, name, address, agreed)
         if refusal is not None:
             done(refusal)
             return

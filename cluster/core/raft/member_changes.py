@@ -7,10 +7,10 @@ from cluster.core.raft.membership import CHANGES_SINCE, Change, is_member_text
 from tremula.errors import NotLeader, Rejected
 
 
-def check(
+def find_refusal(
     node: Replicator, change: Change, name: str, address: str, entry_version: int
 ) -> Exception | None:
-    """Return why a change is refused, if it is. All members support `entry_version`."""
+    """Return why a change is refused, or None. `entry_version` is the one that `node` writes."""
     if change in ("added_learner", "moved") and not all(map(is_member_text, (name, address))):
         return Rejected("malformed", "a name or address is empty or too long")
     if not node.is_leader:
@@ -23,18 +23,18 @@ def check(
     if change != "added_learner" and member is None:
         return Rejected("unknown_member", f"{name} is not a member of this cluster")
     if change == "promoted":
-        return _check_promotion(node, name)
+        return _find_promotion_refusal(node, name)
     if change == "moved" and entry_version < CHANGES_SINCE:
         return Rejected("unknown_operation", "upgrade all members before moving one")
-    return _check_removal(node, name) if change == "removed" else None
+    return _find_removal_refusal(node, name) if change == "removed" else None
 
 
 def _is_change_pending(leader: Replicator) -> bool:
-    """A new leader cannot know until it has applied the entries of earlier terms."""
+    """An earlier leader's change may be pending until this term's first entry is applied."""
     return not leader.ready_to_lead or leader.members_index > leader.applied_index
 
 
-def _check_promotion(leader: Replicator, name: str) -> Exception | None:
+def _find_promotion_refusal(leader: Replicator, name: str) -> Exception | None:
     if name in leader.members.voters:
         return Rejected("member_exists", f"{name} is already a voter")
     progress = leader.progress()[name]
@@ -44,7 +44,7 @@ def _check_promotion(leader: Replicator, name: str) -> Exception | None:
     return None
 
 
-def _check_removal(leader: Replicator, name: str) -> Exception | None:
+def _find_removal_refusal(leader: Replicator, name: str) -> Exception | None:
     if name == leader.name:
         return Rejected("member_leads", f"{name} leads: transfer leadership first")
     remaining = leader.members.without(name)

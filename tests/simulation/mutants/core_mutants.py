@@ -60,7 +60,7 @@ class OverlappingChanges(Core):
     def change_members(self, *arguments: Any) -> None:
         with (
             patch.object(member_changes, "_is_change_pending", lambda _: not self.ready_to_lead),
-            patch.object(member_changes, "_check_promotion", lambda *_: None),
+            patch.object(member_changes, "_find_promotion_refusal", lambda *_: None),
         ):
             super().change_members(*arguments)
 

@@ -40,7 +40,7 @@ from tremula.client.api.leases.lease import Lease
 from tremula.client.api.leases.requests import Leases, ttl_of
 from tremula.client.api.locks import Locking
 from tremula.client.api.requesting import TimeoutOptions, in_ms, join_pages, with_veto_override
-from tremula.client.api.results import Entry as Entry  # 0.2 defined it and `Page` here
+from tremula.client.api.results import Entry as Entry  # 0.1 defined it and `Page` here
 from tremula.client.api.results import LogPage, Member, event_from_wire
 from tremula.client.api.results import Page as Page
 from tremula.client.connection.call import Done

@@ -88,7 +88,8 @@ class KeyValue(Requesting):
         name, args = effects.txn(compares, then or thens, otherwise or elses)
         succeeded, results = await self.request(name, args, **wait)
         asked = args[1 if succeeded else 2]
-        return Decided(succeeded, [_result(*each) for each in zip(asked, results, strict=True)])
+        decoded = [_decode_txn_result(*each) for each in zip(asked, results, strict=True)]
+        return Decided(succeeded, decoded)
 
     @overload
     async def get(
@@ -179,7 +180,7 @@ class KeyValue(Requesting):
         return int(await self.request("count", [start, end, level], **wait))
 
 
-def _result(item: list[Any], result: Any) -> Any:
+def _decode_txn_result(item: list[Any], result: Any) -> Any:
     if item[0] == "increment":
         return int(result[1])
     return entry_from_wire(result) if item[0] == "get" and result is not None else result

@@ -27,6 +27,7 @@ from tremula.runtime.project import BY_PROJECT, GUESSED, Decision, Loop
 from tremula.runtime.tasks.callables import is_async
 
 _PORTABLE: Final = frozenset(("anyio", "httpcore", "httpx", "sniffio"))  # these run on both loops
+_TRIO_CLIENT: Final = frozenset(("tremula.client.api.client", "tremula.client.api.key_value"))
 _STARTS_ASYNCIO: Final = frozenset(("asyncio.run", "run_until_complete"))  # fails inside asyncio
 # The async methods of Django's ORM, such as `aget` and `abulk_create`.
 _ASYNC_ORM: Final = re.compile(
@@ -126,7 +127,7 @@ def _classify_cached(module: str, _module_count: int) -> str:
         return "portable"
     if package == "django":
         return "django"
-    if "trio" in words or module == "tremula.client.api.client":
+    if "trio" in words or module in _TRIO_CLIENT:
         return "trio"
     if "asyncio" in words:
         return "asyncio"
