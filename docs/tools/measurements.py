@@ -100,7 +100,7 @@ def render_headlines() -> str:
     leader, worker = "the leader is killed", "a worker is killed"
     return (
         table(("Workload", "Tremula", "Peer", "Times the peer's rate"), rows)
-        + f"\n\nWhen the leader is killed, a call to a hook waits up to {wait(leader)}"
+        + f"\n\nWhen the leader is killed, the slowest call to a hook waits {wait(leader)}"
         f" (Restate: {wait(leader, 'peer_value')}). When a worker is killed, its calls"
         " [wait](docs/reference/measurements.md#the-wait-after-a-failure)"
         f" {wait(worker)}, or {wait(f'{worker}, with `overlap`')} with `overlap=True`."
