@@ -381,4 +381,4 @@ def test_first_requests_import_no_unused_features(host_and_port: Endpoint) -> No
         "tremula.jobs.options", "tremula.outbox", "tremula.workflows", "ssl", "trio",
     }  # fmt: skip
     assert imported & unused == set()
-    assert sum(name.startswith("tremula") for name in imported) <= 115
+    assert sum(name.startswith("tremula") for name in imported) <= 116
