@@ -93,6 +93,16 @@ def mac(tmp_path: Path) -> Mac:
     return Mac(tmp_path)
 
 
+def test_code_that_runs_repeatedly_still_sees_macos(mac: Mac) -> None:
+    """The interpreter specializes such code, which must not bypass the imitation."""
+    (mac.project / "platforms.py").write_text(
+        "import sys, tremula\n"
+        "__spec__ = tremula.__spec__  # to count as Tremula's own code\n"
+        "print(*{sys.platform for _ in range(100)})\n"
+    )
+    assert mac.run("python platforms.py") == "darwin\n"
+
+
 def test_the_tutorial_works(mac: Mac) -> None:
     """It includes the shell handler, the death of the leader, and the program at the end."""
     hooks, program = re.findall(r"```python\n(.*?)```", TUTORIAL, re.DOTALL)

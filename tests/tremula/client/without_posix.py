@@ -99,16 +99,15 @@ def _is_called_by_own_code() -> bool:
 def _replace_for_own_code(module: ModuleType, values: dict[str, object]) -> None:
     """Replace attributes, or hide them with None. Libraries keep their backends for Linux."""
 
-    def replace(name: str) -> property:
-        def get(module: ModuleType) -> object:
-            value = values[name] if _is_called_by_own_code() else vars(module).get(name)
-            if value is None:
-                raise AttributeError(name)
-            return value
+    # Properties would not do: code that has run before reads a module's dictionary directly.
+    def get(module: ModuleType, name: str) -> object:
+        if name not in values or not _is_called_by_own_code():
+            return ModuleType.__getattribute__(module, name)
+        if values[name] is None:
+            raise AttributeError(name)
+        return values[name]
 
-        return property(get)
-
-    module.__class__ = type("Imitation", (ModuleType,), {name: replace(name) for name in values})
+    module.__class__ = type("Imitation", (ModuleType,), {"__getattribute__": get})
 
 
 def _remove_kernel_interfaces() -> None:
