@@ -169,7 +169,7 @@ class Core(Replicator):
             self._leaderless_since = now
             self.proposals.lost_leader(name)
             self._postpone_forwarded_reads(name)
-            self._refresh_at = float("-inf")  # so that its next message retries them
+            self._refresh_at = float("-inf")  # the leader's next message then retries the reads
 
     def delays_append(self, now: float) -> bool:
         """Return whether proposals should wait for more. The first call starts the wait."""
@@ -198,7 +198,7 @@ class Core(Replicator):
             self._stall = min(seconds, STALL_MAX_S)
             self._stall_until = now + STALL_REMEMBERED_S
         if self.is_leader and self._replicated_index > self.commit_index:
-            # The peers were faster, so no acknowledgement may follow that announces this commit.
+            # A majority has already acknowledged, so no later reply would announce this commit.
             self._advance_commit()
             self._announce_commit(now, self._notice_at)
 
