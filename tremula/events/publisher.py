@@ -23,9 +23,7 @@ from tremula.events.event import (
     WriteData,
 )
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
-from tremula.limits.events import TRIGGER_LEVELS_MAX
 from tremula.values import exact_json, zoned_json
-from tremula.values.containers import containers_by_depth
 from tremula.values.exact_json import refuse_constant
 from tremula.values.lease_ids import format_lease_id
 
@@ -241,9 +239,7 @@ def _triggered(event: Event, loads: Callable[[str], Any] = json.loads) -> Payloa
     given: Any = as_text(event.data[PublishedData.PAYLOAD])[0]
     if event.data[PublishedData.CONTENT_TYPE] == cloudevents.JSON_TYPE:
         try:
-            parsed = loads(given)
-            if sum(1 for _ in containers_by_depth(parsed)) <= TRIGGER_LEVELS_MAX:
-                given = parsed
+            given = loads(given)
         except ValueError, RecursionError:
             pass  # present it as a string
     return {"topic": headers[TRIGGERED_TOPIC_HEADER], "key": event.key, "payload": given}

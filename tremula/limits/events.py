@@ -34,10 +34,6 @@ MESSAGE_ID_WINDOW_MS: Final = 120_000  # on the elapsed clock
 MESSAGE_IDS_EXPIRED_MAX: Final = 5_000  # ids deleted by one command, a microsecond each
 SCHEMA_VERSION_BYTES_MAX: Final = 256  # stored in each event: a name or number, not a schema
 
-# Triggered events. Readers of the log get a deeper payload as a string, because Python code cannot
-# recurse through 500 levels. Handlers get it unchanged.
-TRIGGER_LEVELS_MAX: Final = 400  # levels of JSON in the `payload` of hooks.hook.triggered
-
 # Delayed events. They are part of the state, and so of every snapshot. SQS allows 15 minutes.
 DELAYED_EVENTS_MAX: Final = 1_000_000  # pending events in the cluster
 DELAYED_BYTES_MAX: Final = 1024 * 1024 * 1024  # size of those events

@@ -12,7 +12,6 @@ from tests.hooks.replicated.registering import define, policy, register
 from tests.hooks.workbench import CLUSTER_ID
 from tremula.events import publisher
 from tremula.events.event import Event
-from tremula.limits.events import TRIGGER_LEVELS_MAX
 from tremula.runtime.api.delivery import (
     TRIGGER_HEADER,
     TRIGGER_TOPIC,
@@ -20,7 +19,6 @@ from tremula.runtime.api.delivery import (
     payload_bytes,
     to_delivery,
 )
-from tremula.values import exact_json
 
 PAYLOADS = [
     (b'{"total": 5}', "application/json"),
@@ -174,16 +172,3 @@ def test_trigger_stores_its_payload_content_type_and_actor() -> None:
     assert driver.events(revision)[0].data[1] is None
     for invalid in (5, "t" * 257):
         assert driver.do(*trigger, invalid).code == "malformed"
-
-
-@pytest.mark.parametrize("levels", [TRIGGER_LEVELS_MAX, TRIGGER_LEVELS_MAX + 1, 40_000])
-def test_readers_of_the_log_can_write_a_deep_payload(levels: int) -> None:
-    """A number such as 1.10 needs the recursive encoder. Handlers get the payload unchanged."""
-    text = "[" * levels + "1.10" + "]" * levels
-    driver = with_handler()
-    revision, _ = driver.do("hook.trigger", "orders.a", None, text.encode(), "application/json")
-    event = driver.events(revision)[0]
-    written = exact_json.dumps(publisher.cloud_event(event, CLUSTER_ID))
-    assert (text if levels <= TRIGGER_LEVELS_MAX else f'"{text}"') in written
-    assert isinstance(publisher.payload(event)["payload"], str) == (levels > TRIGGER_LEVELS_MAX)
-    assert to_delivery(event).event.payload == text.encode()
