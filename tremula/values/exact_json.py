@@ -7,7 +7,7 @@ the other cases raise ValueError.
 
 import json
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from math import isfinite
 from typing import Any, Final, NoReturn
@@ -37,7 +37,7 @@ def dumps(value: object, *, default: Callable[[Any], object] | None = None, **op
     encoder = _encoder(default, **options)
     try:
         return encoder.encode(value)
-    except _HasNumber:
+    except _HasNumber, RecursionError:  # its stack holds fewer levels than the parser's
         return _encode(value, encoder)
 
 
@@ -79,19 +79,41 @@ def _encoder(default: Callable[[Any], object] | None, **options: Any) -> json.JS
 
 
 def _encode(value: object, encoder: json.JSONEncoder) -> str:
-    if isinstance(value, Number):
-        return value.text
-    if type(value) is int or (type(value) is float and isfinite(value)):
-        return repr(value)  # as the encoder writes it, in a fifth of the time
-    if isinstance(value, dict):
-        members = (
-            f"{encoder.encode(str(name))}{encoder.key_separator}{_encode(each, encoder)}"
-            for name, each in value.items()
-        )
-        return f"{{{encoder.item_separator.join(members)}}}"
-    if isinstance(value, list | tuple):
-        return f"[{encoder.item_separator.join(_encode(each, encoder) for each in value)}]"
-    return encoder.encode(value)
+    """Encode without recursion, so that everything that the parser accepts can be written."""
+    parts: list[str] = []
+    outermost = [value]  # so that a scalar needs no case of its own
+    writers = {id(outermost): _write(outermost, encoder, parts)}  # a stack of the open containers
+    while writers:
+        nested = next(next(reversed(writers.values())), None)
+        if nested is None:
+            writers.popitem()
+        elif id(nested) in writers:
+            raise ValueError("Circular reference detected")  # as the standard encoder says
+        else:
+            writers[id(nested)] = _write(nested, encoder, parts)
+    return "".join(parts[1:-1])
+
+
+def _write(container: Any, encoder: json.JSONEncoder, parts: list[str]) -> Iterator[object]:
+    """Append a container's text to `parts`. Yield each nested one where its text belongs."""
+    is_object = isinstance(container, dict)
+    parts.append("{" if is_object else "[")
+    prefix = ""
+    for item in container.items() if is_object else container:
+        if is_object:
+            name, item = item
+            prefix = f"{prefix}{encoder.encode(str(name))}{encoder.key_separator}"
+        parts.append(prefix)
+        if type(item) is int or (type(item) is float and isfinite(item)):
+            parts.append(repr(item))  # as the encoder writes it, in a fifth of the time
+        elif isinstance(item, Number):
+            parts.append(item.text)
+        elif isinstance(item, (dict, list, tuple)):
+            yield item
+        else:
+            parts.append(encoder.encode(item))
+        prefix = encoder.item_separator
+    parts.append("}" if is_object else "]")
 
 
 def _integer(text: str) -> int | Number:

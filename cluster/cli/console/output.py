@@ -188,11 +188,26 @@ def cell(value: object, *, whole: bool = False) -> str:
     if isinstance(value, bytes):
         return readable(value, sys.maxsize) if whole else readable(value)
     if isinstance(value, list | tuple):
-        return ", ".join(cell(each, whole=whole) for each in value) or "-"
+        return _join_cells(value, whole=whole)
     if isinstance(value, dict):
         return exact_json.dumps(value, ensure_ascii=False, default=_plain)
     text = str(value)
     return text if text.isprintable() else json.dumps(text, ensure_ascii=False)[1:-1]
+
+
+def _join_cells(values: Sequence[object], *, whole: bool) -> str:
+    """Format nested lists as one list. A payload can have too many levels for recursion."""
+    texts = []
+    pending: list[object] = [values]
+    while pending:
+        value = pending.pop()
+        if not isinstance(value, list | tuple):
+            texts.append(cell(value, whole=whole))
+        elif any(isinstance(each, list | tuple) for each in value):
+            pending.extend(reversed(value))
+        else:
+            texts.append(", ".join(cell(each, whole=whole) for each in value) or "-")
+    return ", ".join(texts)
 
 
 def cells_of(record: Mapping[str, Any], columns: Iterable[str], brief: str = "") -> list[object]:

@@ -21,7 +21,7 @@ from tremula.values.containers import containers_by_depth
 JSON: Final = "application/json"
 PROBLEM: Final = "application/problem+json"
 JSON_DEPTH_MAX: Final = 256
-"""Levels of arrays and objects in a body. Writing a level takes two of Python's 1,000 frames."""
+"""Levels of arrays and objects in a body. Code that reads a body may recurse through them."""
 JSON_VALUES_MAX: Final = 600_000
 """Commas, arrays and objects in a body: more than a flat payload of the largest size has. Arrays
 count twice, because no other thread runs while nested ones are decoded or encoded."""
@@ -101,12 +101,8 @@ def _data_of(event: Event) -> dict[str, Any]:
     """Return an event's data. The JSON of a trigger is encoded here, which may be in a thread."""
     data = exact_payload(event)
     if event.topic == TRIGGERED and isinstance(data["payload"], list | dict):
-        try:
-            encoded = dumps_field(data["payload"])
-        except RecursionError:
-            encoded = dumps(data["payload"])  # it takes half as many frames
         # The encoder copies the text of a `Number` unchanged, so this embeds the finished JSON.
-        data["payload"] = exact_json.Number(encoded.decode())
+        data["payload"] = exact_json.Number(dumps_field(data["payload"]).decode())
     return data
 
 

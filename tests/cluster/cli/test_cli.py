@@ -199,6 +199,7 @@ def test_the_dev_file_is_ignored_after_its_process_exits(tmp_path: Path) -> None
         (["a", "b"], "a, b"),
         ("a\x1b[31m\n", "a\\u001b[31m\\n"),
         (b"\xff\xff", "(2 bytes)"),
+        ([1, [[], ("a", None)], [""], ""], "1, -, a, -, -, "),
     ],
 )
 def test_cells_are_readable_and_harmless(value: object, text: str) -> None:

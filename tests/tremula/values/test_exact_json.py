@@ -49,6 +49,25 @@ def test_plain_values_match_the_json_module(value: Any) -> None:
     assert dumps(value, indent=1) == json.dumps(value, indent=1)
 
 
+@pytest.mark.parametrize("leaf", ["1", "1.10"])
+@pytest.mark.parametrize(("opening", "closing"), [("[", "]"), ('{"a": ', "}")])
+def test_any_depth_can_be_written(opening: str, closing: str, leaf: str) -> None:
+    """The parser accepts more levels than Python code or the standard encoder can recurse."""
+    levels = 60_000
+    value = loads(leaf)
+    for _ in range(levels):
+        value = [value] if opening == "[" else {"a": value}
+    assert dumps(value) == opening * levels + leaf + closing * levels
+
+
+def test_a_container_may_repeat_but_not_contain_itself() -> None:
+    shared: list[object] = [Number("1.10")]
+    assert dumps([shared, {"a": shared}]) == '[[1.10], {"a": [1.10]}]'
+    shared.append({"a": shared})
+    with pytest.raises(ValueError, match="Circular"):
+        dumps(shared)
+
+
 def test_unknown_types_go_through_default() -> None:
     """Unknown types go through `default`, also next to a `Number`, and raise without it."""
     assert dumps({"a": b"x", "b": Number("1.0")}, default=bytes.decode) == '{"a": "x", "b": 1.0}'

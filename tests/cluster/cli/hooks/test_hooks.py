@@ -263,6 +263,26 @@ def test_a_trigger_on_a_user_topic_behaves_like_pub(endpoint: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize(
+    "payload",
+    ["[" * 2_000 + "1.25e0" + "]" * 2_000, '{"a": ' * 40_000 + "1.25" + "}" * 40_000],
+    ids=["arrays", "objects"],
+)
+def test_a_deep_trigger_can_be_read_from_the_log(endpoint: str, payload: str) -> None:
+    """One such event must not break the commands that include it."""
+    triggered = run("hook", "trigger", "orders.deep", "-", "--content-type", "application/json",
+                    "--json", "--endpoints", endpoint, stdin=payload)  # fmt: skip
+    revision = str(triggered.json["revision"])
+    for command, expected in (
+        (("export", "--from-revision", revision), "1.25"),
+        (("query", "--from-revision", revision, "--json"), "1.25"),
+        (("query", "--from-revision", revision), "orders.deep"),
+        (("get", revision), "1.25"),
+    ):
+        result = run("event", *command, "--endpoints", endpoint)
+        assert (result.code, expected in result.out) == (0, True), result.err
+
+
+@pytest.mark.parametrize(
     ("arguments", "code", "word"),
     [
         (("trigger", "hooks.kv.write_committed", "{no json"), 2, "usage"),

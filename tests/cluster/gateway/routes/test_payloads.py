@@ -123,9 +123,13 @@ def test_a_triggered_event_keeps_its_numbers() -> None:
 
 
 @pytest.mark.slow
-def test_a_large_trigger_is_returned_unchanged(live: LiveGateway) -> None:
-    """It is parsed and encoded in a thread, for pages, fetches and streams alike."""
-    payload = b'{"a":[%b1e400]}' % (b"1.10," * 11_000)
+@pytest.mark.parametrize(
+    "payload",
+    [b'{"a":[%b1e400]}' % (b"1.10," * 11_000), b"[" * 600 + b"1.10" + b"]" * 600],
+    ids=["wide", "deep"],
+)
+def test_a_large_trigger_is_returned_unchanged(live: LiveGateway, payload: bytes) -> None:
+    """A wide one is parsed and encoded in a thread, for pages, fetches and streams alike."""
     live.api("PUT", "/groups/triggers", {"pattern": TRIGGERED, "mode": "competing"})
     arguments = ["large.trigger", payload, None, JSON]
     revision = live.client.request("hooks.trigger", arguments)["revision"]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -77,10 +79,11 @@ def test_a_cloud_event_has_plain_numbers() -> None:
 
 def test_only_the_stack_limits_the_depth_of_a_triggered_payload() -> None:
     """Beyond that, the error is one that a trigger reports as malformed."""
-    deep = b"[" * 2_000 + b"]" * 2_000
+    deep = b"[" * 10_000 + b"1.10" + b"]" * 10_000
     assert payload_bytes(WRITTEN, deep) == deep
-    too_deep: list[object] = []
-    for _ in range(200_000):
-        too_deep = [too_deep]
-    with pytest.raises(ValueError, match="nested too deep"):
-        payload_bytes(WRITTEN, too_deep)
+    usual_size = threading.stack_size(512 * 1024)
+    try:
+        with ThreadPoolExecutor(1) as pool, pytest.raises(ValueError, match="nested too deep"):
+            pool.submit(payload_bytes, WRITTEN, deep).result()
+    finally:
+        threading.stack_size(usual_size)
