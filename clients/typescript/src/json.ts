@@ -6,16 +6,31 @@ import { isEssential, lossIn } from "./losses.js";
 
 // Python's typed times have a zone suffix, which `new Date` rejects. Its bracket is escaped.
 const ZONED_TIME = /("\d[\dT:.+-]{7,})\\u005b[^"\\]*\]"/g;
+const STRING_OR_LONG_INTEGER = /"[^"]*"|(?<![-+.\deE])-?\d{16,}(?![.\deE])/g;
 
+type Members = Record<string, unknown>;
 type OnLoss = (loss: TypeError) => void;
 
 /** Like `JSON.parse`, but an integer that a number cannot hold exactly becomes a bigint. */
 export function parseJson<T = unknown>(text: string): T {
   if (text.includes("\\u005b")) text = text.replace(ZONED_TIME, '$1"');
-  if (!/\d{16}/.test(text)) return JSON.parse(text); // A reviver is slow.
-  return JSON.parse(text, (_, value, { source = "" }) =>
-    !Number.isSafeInteger(value) && /^-?\d+$/.test(source) ? BigInt(source) : value,
-  );
+  const root = { value: JSON.parse(text) };
+  if (!/\d{16}/.test(text)) return root.value;
+  // A reviver would overflow the stack on deep JSON. So the digits come from a second copy, in
+  // which long integers are strings.
+  const quoted = text
+    .replaceAll("\\\\", "\\u005c")
+    .replaceAll('\\"', "\\u0022") // Now every quote starts or ends a string.
+    .replace(STRING_OR_LONG_INTEGER, (token) => (token.startsWith('"') ? token : `"${token}"`));
+  const pending: [Members, Members][] = [[root, { value: JSON.parse(quoted) }]];
+  for (const [parsed, copy] of pending) {
+    for (const name of Object.keys(parsed)) {
+      const [item, exact] = [parsed[name], copy[name]];
+      if (item && typeof item === "object") pending.push([item as Members, exact as Members]);
+      else if (item !== exact && !Number.isSafeInteger(item)) parsed[name] = BigInt(String(exact));
+    }
+  }
+  return root.value;
 }
 
 /** Like `JSON.stringify`, but it writes bigints, and refuses values that JSON would lose. */

@@ -32,6 +32,13 @@ test("JSON keeps large integers, and leaves strings and floats alone", () => {
   }
 });
 
+test("JSON of any depth keeps large integers", () => {
+  const levels = 50_000;
+  let value = parseJson<any>(`${'{"a":['.repeat(levels)}9007199254740993${"]}".repeat(levels)}`);
+  for (let level = 0; level < levels; level++) value = value.a[0];
+  assert.equal(value, 9007199254740993n);
+});
+
 test("keys and values keep every character and byte", async () => {
   for (const key of ["..", ".", "/", "a//b/../c", "%", "%2F", "?a=b&c#d", "+ ", "ü😀", "a\n\\"]) {
     const revision = await client.put(key, BYTES.subarray(1));
