@@ -309,8 +309,8 @@ def _from_base64(encoded: object) -> bytes:
 def _from_json(value: object) -> bytes:
     try:
         text = exact_json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
-    except ValueError, RecursionError:
-        raise InvalidCloudEvent("data: not valid JSON, or nested too deeply") from None
+    except ValueError:
+        raise InvalidCloudEvent("data: not valid JSON") from None
     return _encoded(text, "data")
 
 

@@ -32,13 +32,27 @@ class _HasNumber(Exception):
     """The standard encoder reached a `Number`."""
 
 
-def dumps(value: object, *, default: Callable[[Any], object] | None = None, **options: Any) -> str:
-    """Like `json.dumps`, but also writes `Number`. Other unknown types go to `default`."""
+def dumps(
+    value: object,
+    *,
+    default: Callable[[Any], object] | None = None,
+    any_depth: bool = True,
+    **options: Any,
+) -> str:
+    """Like `json.dumps`, but also writes `Number`. Other unknown types go to `default`.
+
+    The standard encoder overflows the stack before the parser does. Without `any_depth`, that
+    raises RecursionError, which keeps a program from storing what no reader could parse.
+    """
     encoder = _encoder(default, **options)
     try:
         return encoder.encode(value)
-    except _HasNumber, RecursionError:  # its stack holds fewer levels than the parser's
-        return _encode(value, encoder)
+    except _HasNumber:
+        pass
+    except RecursionError:
+        if not any_depth:
+            raise
+    return _encode(value, encoder)
 
 
 def count_values(text: str) -> int:

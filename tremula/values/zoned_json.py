@@ -71,7 +71,9 @@ def without_escapes(body: bytes) -> bytes:
 
 
 def _dump(value: object) -> str:
-    return exact_json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    return exact_json.dumps(
+        value, any_depth=False, ensure_ascii=False, allow_nan=False, separators=(",", ":")
+    )
 
 
 def has_exact_time(value: object) -> bool:

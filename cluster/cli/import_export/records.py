@@ -172,8 +172,6 @@ def _value(line: int, fields: Mapping[str, object]) -> bytes:
             return exact_json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
         except UnicodeEncodeError:
             raise BadRecord(line, "the value holds half a character (a lone surrogate)") from None
-        except RecursionError:
-            raise BadRecord(line, "the value is nested too deep") from None
     try:
         return base64.b64decode(str(fields["value_base64"]), validate=True)
     except binascii.Error as error:

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tremula.values import zoned_json
 from tremula.values.exact_json import Number, dumps, dumps_in_steps, loads
 
 numbers = st.from_regex(
@@ -60,7 +61,17 @@ def test_any_depth_can_be_written(opening: str, closing: str, leaf: str) -> None
     assert dumps(value) == opening * levels + leaf + closing * levels
 
 
+def test_a_value_that_no_reader_could_parse_is_not_stored() -> None:
+    """Payloads and values are written with `zoned_json`, which keeps the encoder's limit."""
+    value: list[object] = []
+    for _ in range(200_000):
+        value = [value]
+    with pytest.raises(RecursionError):
+        zoned_json.dumps(value)
+
+
 def test_a_container_may_repeat_but_not_contain_itself() -> None:
+    """Without recursion, nothing else would end a cycle."""
     shared: list[object] = [Number("1.10")]
     assert dumps([shared, {"a": shared}]) == '[[1.10], {"a": [1.10]}]'
     shared.append({"a": shared})
