@@ -329,8 +329,7 @@ class Comparisons:
         Diverged if the node is outvoted.
         """
         order, began = round_.order, trio.current_time()
-        with trio.move_on_after(APPLY_TIMEOUT_S):
-            await round_.is_opened.wait()
+        await self._wait(round_, round_.is_opened, began + APPLY_TIMEOUT_S)
         round_.is_opened.set()
         if (reader := round_.reader) is None:
             return None
@@ -404,8 +403,25 @@ class Comparisons:
             if trio.current_time() >= deadline:
                 return
             round_.changed = trio.Event()
-            with trio.move_on_at(deadline):
-                await round_.changed.wait()
+            if not await self._wait(round_, round_.changed, deadline):
+                return
+
+    async def _wait(self, round_: _Round, event: trio.Event, deadline: float) -> bool:
+        """Wait for an event until `deadline`. Return False if writes cannot wait for this round.
+
+        A voter that needs a snapshot gets it only after the round. If no majority commits without
+        that voter, the round would wait for it in turn. A backup delays no snapshot.
+        """
+        core = self._core
+        while not event.is_set() and trio.current_time() < deadline:
+            index = core.log.last.index
+            with trio.move_on_at(min(deadline, trio.current_time() + core.timing.election_max)):
+                await event.wait()
+                break
+            needs_voter = not set(core.snapshots_due()).isdisjoint(core.members.voters)
+            if needs_voter and core.commit_index < index and not round_.order["paced"]:
+                return False
+        return True
 
     def _record(self, order: Message, own: Slice, verdict: ComparisonVerdict, began: float) -> None:
         """Count the differences, and follow the progress of the pass."""

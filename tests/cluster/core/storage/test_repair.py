@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -197,6 +198,40 @@ def test_a_copy_that_was_not_confirmed_outvotes_nobody() -> None:
         await until(lambda: log.get_meta(UNCONFIRMED_NOTE) is None)
 
     Scripted(script).run()
+
+
+@pytest.mark.parametrize("lost", [None, "leader", "follower", "witness"])
+def test_writes_do_not_wait_for_the_comparison_of_a_snapshot(lost: str | None) -> None:
+    """Its index may commit only with the receiver. A working majority still confirms it."""
+
+    async def script(world: World) -> None:
+        other, lagging = await followers(world)
+        name = await leader(world)
+        last_index = node_of(world, lagging).raft_log.last.index
+        world.machines[lagging].crash()
+        survivor = other if lost == "leader" else name
+        async with world.open_client(1_731, world.fork_random(), first=survivor) as client:
+            while node_of(world, survivor).raft_log.first.index < last_index + 10:
+                await client.put("unread", b"")
+                await trio.sleep(0.05)
+            victim = world.machines[name if lost == "leader" else other]
+            if lost == "witness":  # it fails in the middle of the comparison
+                handlers = node_of(world, other).peering.handlers
+                handlers["compare"] = lambda sender, order: world.stage.after(0, victim.crash)
+            elif lost is not None:
+                victim.crash()
+            world.machines[lagging].start()
+            await until(partial(has, world, survivor, lambda node: node.core.snapshots_due()))
+            await trio.sleep(0.1)
+            with trio.fail_after(2):
+                await client.put("unread", b"")
+            await ready(world, lagging)
+        is_confirmed = node_of(world, lagging).raft_log.get_meta(UNCONFIRMED_NOTE) is None
+        assert is_confirmed == (lost is None)
+
+    run = Scripted(script)
+    run.options = replace(run.options, compact_entries=20)
+    run.run()
 
 
 def test_a_node_that_keeps_being_damaged_waits_for_an_operator() -> None:
