@@ -6,7 +6,7 @@ import { isEssential, lossIn } from "./losses.js";
 
 // Python's typed times have a zone suffix, which `new Date` rejects. Its bracket is escaped.
 const ZONED_TIME = /("\d[\dT:.+-]{7,})\\u005b[^"\\]*\]"/g;
-const STRING_OR_LONG_INTEGER = /"[^"]*"|(?<![-+.\deE])-?\d{16,}(?![.\deE])/g;
+const STRING_OR_LONG_INTEGER = /"[^"]*"|(?<![-+.\deE])-?\d{16}\d*(?![.\deE])/g;
 
 type Members = Record<string, unknown>;
 type OnLoss = (loss: TypeError) => void;
