@@ -53,6 +53,7 @@ PASS_EVERY_S: Final = 30.0  # the pause after the last slice
 GATHER_S: Final = 0.05  # requests of several nodes within this time share one comparison
 ORDER_TIMEOUT_S: Final = 2.0  # for the leader's response
 APPLY_TIMEOUT_S: Final = 4.0  # for reaching its index
+COMMIT_FSYNCS_MAX: Final = 4  # the time of a commit, if all disks are as slow as the leader's
 WORKING_EVERY_S: Final = 1.0
 SILENCE_S_MAX: Final = 5.0
 ROUNDS_MAX: Final = 64
@@ -410,18 +411,25 @@ class Comparisons:
         """Wait for an event until `deadline`. Return False if writes cannot wait for this round.
 
         A voter that needs a snapshot gets it only after the round. If no majority commits without
-        that voter, the round would wait for it in turn. A backup delays no snapshot.
+        that voter, the round would wait for it in turn.
         """
         core = self._core
-        while not event.is_set() and trio.current_time() < deadline:
+        while True:
             index = core.log.last.index
-            with trio.move_on_at(min(deadline, trio.current_time() + core.timing.election_max)):
+            commit_timeout_s = core.timing.election_max + COMMIT_FSYNCS_MAX * core.fsync_s
+            with trio.move_on_at(min(deadline, trio.current_time() + commit_timeout_s)):
                 await event.wait()
-                break
-            needs_voter = not set(core.snapshots_due()).isdisjoint(core.members.voters)
-            if needs_voter and core.commit_index < index and not round_.order["paced"]:
+            if event.is_set() or trio.current_time() >= deadline:
+                return True
+            if core.commit_index < index and self._may_give_up(round_):
                 return False
-        return True
+
+    def _may_give_up(self, round_: _Round) -> bool:
+        """Return whether a voter waits for a snapshot, and no state is suspected of damage."""
+        is_needed = not set(self._core.snapshots_due()).isdisjoint(self._core.members.voters)
+        is_backup = round_.order["paced"]  # it delays no snapshot
+        digests = {result["digest"] for result in round_.results.values()} - {None}
+        return is_needed and not is_backup and self.problem is None and len(digests) <= 1
 
     def _record(self, order: Message, own: Slice, verdict: ComparisonVerdict, began: float) -> None:
         """Count the differences, and follow the progress of the pass."""

@@ -16,6 +16,7 @@ from cluster.core.machine.corruption import CorruptState
 from cluster.core.node import doctor
 from cluster.core.node.node import Node
 from cluster.core.node.repair_scheduler import RepairScheduler
+from cluster.core.raft.messages import Message
 from cluster.core.raft.snapshot import UNCONFIRMED_NOTE
 from cluster.core.storage import comparison, repairs
 from cluster.core.storage.damaged_peers import DamagedPeers
@@ -24,7 +25,8 @@ from simulation.node.sqlite_disk import WriteFault
 from simulation.node.world import World
 from tests.cluster.core.storage.damage import malform_event
 from tests.simulation.mutants.mutant import Plant, edit
-from tests.simulation.scripted import Scripted, leader, until
+from tests.simulation.scripted import Script, Scripted, leader, until
+from tremula.client import Client
 
 pytestmark = pytest.mark.slow
 PAGE = b"\xa1" * (state.PAGE_BYTES - 16)
@@ -200,6 +202,22 @@ def test_a_copy_that_was_not_confirmed_outvotes_nobody() -> None:
     Scripted(script).run()
 
 
+def run_with_short_logs(script: Script) -> None:
+    run = Scripted(script)
+    run.options = replace(run.options, compact_entries=20)
+    run.run()
+
+
+async def leave_behind(world: World, name: str, client: Client) -> None:
+    """Stop a node, and write until it needs a snapshot."""
+    last_index = node_of(world, name).raft_log.last.index
+    world.machines[name].crash()
+    logs = [node_of(world, other).raft_log for other in "abc" if other != name]
+    while any(log.first.index < last_index + 10 for log in logs):
+        await client.put("unread", b"")
+        await trio.sleep(0.05)
+
+
 @pytest.mark.parametrize("lost", [None, "leader", "follower", "witness"])
 def test_writes_do_not_wait_for_the_comparison_of_a_snapshot(lost: str | None) -> None:
     """Its index may commit only with the receiver. A working majority still confirms it."""
@@ -207,19 +225,15 @@ def test_writes_do_not_wait_for_the_comparison_of_a_snapshot(lost: str | None) -
     async def script(world: World) -> None:
         other, lagging = await followers(world)
         name = await leader(world)
-        last_index = node_of(world, lagging).raft_log.last.index
-        world.machines[lagging].crash()
-        survivor = other if lost == "leader" else name
+        survivor, victim = (other, name) if lost == "leader" else (name, other)
         async with world.open_client(1_731, world.fork_random(), first=survivor) as client:
-            while node_of(world, survivor).raft_log.first.index < last_index + 10:
-                await client.put("unread", b"")
-                await trio.sleep(0.05)
-            victim = world.machines[name if lost == "leader" else other]
+            await leave_behind(world, lagging, client)
+            crash = world.machines[victim].crash
             if lost == "witness":  # it fails in the middle of the comparison
                 handlers = node_of(world, other).peering.handlers
-                handlers["compare"] = lambda sender, order: world.stage.after(0, victim.crash)
+                handlers["compare"] = lambda sender, order: world.stage.after(0, crash)
             elif lost is not None:
-                victim.crash()
+                crash()
             world.machines[lagging].start()
             await until(partial(has, world, survivor, lambda node: node.core.snapshots_due()))
             await trio.sleep(0.1)
@@ -229,9 +243,60 @@ def test_writes_do_not_wait_for_the_comparison_of_a_snapshot(lost: str | None) -
         is_confirmed = node_of(world, lagging).raft_log.get_meta(UNCONFIRMED_NOTE) is None
         assert is_confirmed == (lost is None)
 
-    run = Scripted(script)
-    run.options = replace(run.options, compact_entries=20)
-    run.run()
+    run_with_short_logs(script)
+
+
+async def keep_writing(client: Client) -> None:
+    while True:
+        await client.put("unread", b"")
+        await trio.sleep(0.15)
+
+
+def pause_in_next_comparison(world: World, name: str) -> None:
+    handlers = node_of(world, name).peering.handlers
+    receive = handlers["compare"]
+
+    def pause(sender: str, order: Message) -> None:
+        handlers["compare"] = receive
+        receive(sender, order)
+        world.site.scheduler.stall(name, 2.5)
+
+    handlers["compare"] = pause
+
+
+@pytest.mark.parametrize("cause", ["pause", "slow disks"])
+def test_slow_commits_spread_no_damage(cause: str) -> None:
+    """The leader awaits a witness that has differed before, or that is no slower than itself."""
+
+    async def script(world: World) -> None:
+        intact, lagging = await followers(world)
+        name = await leader(world)
+        async with (
+            world.open_client(1_731, world.fork_random(), first=name) as client,
+            trio.open_nursery() as writers,
+        ):
+            await leave_behind(world, lagging, client)
+            for _ in range(3):
+                writers.start_soon(keep_writing, client)
+            for fsync_s in (0.1, 0.25, 0.8) if cause == "slow disks" else ():
+                for each in (name, intact):
+                    world.stage.slow_disk(each, (fsync_s, 0.0))
+                await trio.sleep(2)
+            change_row(world, name)
+            world.machines[intact].is_damaged = True  # it cannot tell which side is wrong
+            world.machines[lagging].start()
+            await until(partial(has, world, name, lambda node: node.comparisons.problem))
+            if cause == "pause":
+                pause_in_next_comparison(world, intact)
+                await trio.sleep(5)
+            assert node_of(world, lagging).raft_log.get_meta(UNCONFIRMED_NOTE) is None
+            writers.cancel_scope.cancel()
+        for each in (name, intact):
+            world.stage.slow_disk(each, None)
+        await restart_marked(world, name)
+        await repaired(world, name)
+
+    run_with_short_logs(script)
 
 
 def test_a_node_that_keeps_being_damaged_waits_for_an_operator() -> None:
