@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import shutil
+import time
 from typing import Any
 
 from benchmarks.peers.nats_wire import NatsConnection, NatsFailed
-from benchmarks.peers.peer_cluster import HOST, PeerCluster, PeerNotInstalled
+from benchmarks.peers.peer_cluster import HOST, READY_S, PeerCluster, PeerNotInstalled
 
 STREAM = "bench"
 SUBJECT = b"bench.events"
@@ -69,7 +70,16 @@ class NatsCluster(PeerCluster):
             "max_bytes": STREAM_BYTES_MAX,
             "allow_atomic": self.has_atomic_batches,
         }
-        connection.request(f"$JS.API.STREAM.CREATE.{STREAM}", config)
+        deadline = time.monotonic() + READY_S
+        while True:
+            try:
+                connection.request(f"$JS.API.STREAM.CREATE.{STREAM}", config)
+                break
+            except NatsFailed as error:
+                # All members may respond before their leader has heard from each.
+                if "no suitable peers" not in str(error) or time.monotonic() > deadline:
+                    raise
+                time.sleep(0.1)
         self._created = True
 
     _created = False
