@@ -53,7 +53,7 @@ PASS_EVERY_S: Final = 30.0  # the pause after the last slice
 GATHER_S: Final = 0.05  # requests of several nodes within this time share one comparison
 ORDER_TIMEOUT_S: Final = 2.0  # for the leader's response
 APPLY_TIMEOUT_S: Final = 4.0  # for reaching its index
-COMMIT_FSYNCS_MAX: Final = 4  # the time of a commit, if all disks are as slow as the leader's
+COMMIT_FSYNCS_MAX: Final = 4  # fsyncs that one commit may wait for
 WORKING_EVERY_S: Final = 1.0
 SILENCE_S_MAX: Final = 5.0
 ROUNDS_MAX: Final = 64
@@ -421,15 +421,16 @@ class Comparisons:
                 await event.wait()
             if event.is_set() or trio.current_time() >= deadline:
                 return True
-            if core.commit_index < index and self._may_give_up(round_):
+            if core.commit_index < index and self._can_stop_waiting(round_):
                 return False
 
-    def _may_give_up(self, round_: _Round) -> bool:
+    def _can_stop_waiting(self, round_: _Round) -> bool:
         """Return whether a voter waits for a snapshot, and no state is suspected of damage."""
-        is_needed = not set(self._core.snapshots_due()).isdisjoint(self._core.members.voters)
+        core = self._core
+        is_voter_waiting = not set(core.snapshots_due()).isdisjoint(core.members.voters)
         is_backup = round_.order["paced"]  # it delays no snapshot
         digests = {result["digest"] for result in round_.results.values()} - {None}
-        return is_needed and not is_backup and self.problem is None and len(digests) <= 1
+        return is_voter_waiting and not is_backup and self.problem is None and len(digests) <= 1
 
     def _record(self, order: Message, own: Slice, verdict: ComparisonVerdict, began: float) -> None:
         """Count the differences, and follow the progress of the pass."""
