@@ -6,9 +6,12 @@ from hashlib import sha256
 from typing import Any, Final
 
 from tremula.values import exact_json, zoned_json
+from tremula.values.containers import containers_by_depth
 
 _DIGEST_CHARACTERS: Final = 32
 _DIGITS_MAX: Final = 100  # longer numbers are compared as they are written
+# 0.8 could encode a `Number` in about this many levels, and hashed a deeper payload's bytes.
+_LEVELS_MAX: Final = 490
 
 
 def derive_key(name: str, payload: bytes) -> str:
@@ -19,7 +22,10 @@ def derive_key(name: str, payload: bytes) -> str:
     if payload.lstrip().startswith((b"{", b"[")):
         try:
             value = _DECODER.decode(payload.decode())
-            payload = exact_json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
+            if not _has_too_many_levels(value):
+                payload = exact_json.dumps(
+                    value, any_depth=False, ensure_ascii=False, separators=(",", ":")
+                ).encode()
         except ValueError, RecursionError:
             pass  # It is not valid JSON.
     return key_of_bytes(name, zoned_json.without_escapes(payload))
@@ -34,6 +40,16 @@ def has_derived_form(key: str, name: str) -> bool:
 def key_of_bytes(name: str, payload: bytes) -> str:
     """Return the key of the exact bytes, which earlier releases used for JSON too."""
     return f"{name}:{sha256(payload).hexdigest()[:_DIGEST_CHARACTERS]}"
+
+
+def _has_too_many_levels(value: object) -> bool:
+    levels = list(containers_by_depth(value))
+    return len(levels) > _LEVELS_MAX and any(
+        isinstance(item, exact_json.Number)
+        for level in levels
+        for container in level
+        for item in (container.values() if isinstance(container, dict) else container)
+    )
 
 
 def _number(text: str) -> int | exact_json.Number:

@@ -6,7 +6,7 @@ import pytest
 
 from cluster.core.machine import operations
 from tests.harness.entries import Driver
-from tremula.jobs.unique_keys import derive_key
+from tremula.jobs.unique_keys import derive_key, key_of_bytes
 
 
 @pytest.mark.parametrize(
@@ -47,3 +47,14 @@ def test_a_job_of_an_earlier_client_is_still_a_duplicate(version: int, is_found:
     ((second, _),) = driver.apply(bytes((operations.REGULAR,)) + body).results
     assert (second == first) is is_found
     assert driver.do("job.submit", *job, {"unique_key": "send:mine"})[1] is True
+
+
+@pytest.mark.parametrize(
+    ("levels", "leaf", "is_normalized"),
+    [(400, b"1.10", True), (600, b"1.10", False), (600, b"1", True)],
+)
+def test_a_deep_payload_keeps_the_key_of_0_8(levels: int, leaf: bytes, is_normalized: bool) -> None:
+    """Otherwise a retry across the upgrade would create a second job."""
+    payload = b"[ " * levels + leaf + b"]" * levels
+    normalized = payload.replace(b" ", b"").replace(b"1.10", b"1.1")
+    assert derive_key("j", payload) == key_of_bytes("j", normalized if is_normalized else payload)
