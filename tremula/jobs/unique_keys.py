@@ -1,6 +1,7 @@
 """The unique key of a job that has `unique` but no `unique_key`: its name and a payload hash."""
 
 import json
+import sys
 from decimal import Decimal
 from hashlib import sha256
 from typing import Any, Final
@@ -10,8 +11,7 @@ from tremula.values.containers import containers_by_depth
 
 _DIGEST_CHARACTERS: Final = 32
 _DIGITS_MAX: Final = 100  # longer numbers are compared as they are written
-# 0.8 could encode a `Number` in about this many levels, and hashed a deeper payload's bytes.
-_LEVELS_MAX: Final = 490
+_OUTER_FRAMES: Final = 4  # the caller, `derive_key`, `dumps` and the innermost value
 
 
 def derive_key(name: str, payload: bytes) -> str:
@@ -43,8 +43,12 @@ def key_of_bytes(name: str, payload: bytes) -> str:
 
 
 def _has_too_many_levels(value: object) -> bool:
+    """Whether 0.8 hashed the bytes for every caller: it wrote a `Number` with two frames per level.
+
+    It did so sooner for a caller with a deep stack. The cluster finds such a job by its bytes.
+    """
     levels = list(containers_by_depth(value))
-    return len(levels) > _LEVELS_MAX and any(
+    return 2 * len(levels) + _OUTER_FRAMES > sys.getrecursionlimit() and any(
         isinstance(item, exact_json.Number)
         for level in levels
         for container in level
