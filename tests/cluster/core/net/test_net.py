@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import shutil
 import socket
 import ssl
@@ -55,15 +56,17 @@ Contexts = tuple[ssl.SSLContext | None, ssl.SSLContext | None]
 
 
 async def test_bytes_arrive_in_order_both_ways(contexts: Contexts, nursery: trio.Nursery) -> None:
-    """Several megabytes, more than any socket buffer, come back unchanged."""
+    """More bytes than the kernel's buffers hold come back unchanged."""
     network = TcpNetwork(nursery)
     listener = await network.serve(LOOPBACK, 0, contexts[0], echo, nursery)
     session = await network.connect(LOOPBACK, listener.port, contexts[1])
-    data = bytes(range(256)) * 16_384
+    data = b""
+    while session.buffered_bytes < 1_000_000:  # the size of the kernel's buffers varies
+        assert not session.closed, session.close_reason
+        part = os.urandom(300_000)
+        session.send_nowait(part)
+        data += part
     with trio.fail_after(TIMEOUT_S):
-        for start in range(0, len(data), 300_000):
-            session.send_nowait(data[start : start + 300_000])
-        assert session.buffered_bytes > 0
         assert await receive_exactly(session, len(data)) == data
         await session.drain()
     assert session.buffered_bytes == 0
