@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import trio.lowlevel
 
+from tests.harness.waiting import TIMEOUT_S
 from tremula import effects
 from tremula.effects import Effect
 from tremula.runtime.api.context import HookContext
@@ -19,8 +20,8 @@ from tremula.runtime.api.decorators import hook
 F = TypeVar("F", bound=Callable[..., Any])
 TIMEOUT_MS = 3_000
 """For handlers that are meant to time out."""
-LONG_TIMEOUT_MS = 30_000
-"""For all other handlers; long enough for a busy machine."""
+LONG_TIMEOUT_MS = int(TIMEOUT_S * 1000)
+"""For all other handlers."""
 GIANT_BYTES = 100 * 1024 * 1024
 
 

@@ -26,8 +26,10 @@ from tremula.limits.events import EFFECT_HOPS_MAX
 pytestmark = pytest.mark.slow
 
 DAEMON = Path(__file__).with_name("daemon.py")
-SETTINGS = """
+SETTINGS = f"""
 [limits.hooks]
+handler_timeout_ms_max = {LONG_TIMEOUT_MS}
+drain_ms_max = {2 * LONG_TIMEOUT_MS}
 shell_grace_ms = 500
 
 [hooks]
@@ -262,7 +264,7 @@ async def test_a_handler_that_feeds_itself_through_its_client_is_stopped(tmp_pat
 async def completed(client: Client, handler: str) -> None:
     """Wait until a handler has completed its one event."""
     row = await until_handler_finished(client, handler)
-    assert row["completed"] == 1, row
+    assert row["completed"] == 1, await dead_letter_error(client, handler)
 
 
 async def until_handler_finished(client: Client, handler: str) -> dict[str, Any]:
