@@ -1,17 +1,14 @@
 """The unique key of a job that has `unique` but no `unique_key`: its name and a payload hash."""
 
 import json
-import sys
 from decimal import Decimal
 from hashlib import sha256
 from typing import Any, Final
 
 from tremula.values import exact_json, zoned_json
-from tremula.values.containers import containers_by_depth
 
 _DIGEST_CHARACTERS: Final = 32
 _DIGITS_MAX: Final = 100  # longer numbers are compared as they are written
-_OUTER_FRAMES: Final = 4  # the caller, `derive_key`, `dumps` and the innermost value
 
 
 def derive_key(name: str, payload: bytes) -> str:
@@ -22,12 +19,9 @@ def derive_key(name: str, payload: bytes) -> str:
     if payload.lstrip().startswith((b"{", b"[")):
         try:
             value = _DECODER.decode(payload.decode())
-            if not _has_too_many_levels(value):
-                payload = exact_json.dumps(
-                    value, any_depth=False, ensure_ascii=False, separators=(",", ":")
-                ).encode()
+            payload = _dumps(value).encode()
         except ValueError, RecursionError:
-            pass  # It is not valid JSON.
+            pass  # It is not valid JSON, or too deep.
     return key_of_bytes(name, zoned_json.without_escapes(payload))
 
 
@@ -42,18 +36,28 @@ def key_of_bytes(name: str, payload: bytes) -> str:
     return f"{name}:{sha256(payload).hexdigest()[:_DIGEST_CHARACTERS]}"
 
 
-def _has_too_many_levels(value: object) -> bool:
-    """Whether 0.8 hashed the bytes for every caller: it wrote a `Number` with two frames per level.
+def _dumps(value: object) -> str:
+    """Unlike `exact_json.dumps`, raise RecursionError at the same depth as 0.8.
 
-    It did so sooner for a caller with a deep stack. The cluster finds such a job by its bytes.
+    That depth decides between two keys, and a retry across the upgrade needs the same one.
     """
-    levels = list(containers_by_depth(value))
-    return 2 * len(levels) + _OUTER_FRAMES > sys.getrecursionlimit() and any(
-        isinstance(item, exact_json.Number)
-        for level in levels
-        for container in level
-        for item in (container.values() if isinstance(container, dict) else container)
-    )
+    try:
+        return _ENCODER.encode(value)
+    except TypeError:  # it contains a `Number`
+        return _encode(value)
+
+
+def _encode(value: object) -> str:
+    if isinstance(value, exact_json.Number):
+        return value.text
+    if type(value) is int:
+        return repr(value)
+    if isinstance(value, dict):
+        members = (f"{_ENCODER.encode(name)}:{_encode(each)}" for name, each in value.items())
+        return f"{{{','.join(members)}}}"
+    if isinstance(value, list):
+        return f"[{','.join(_encode(each) for each in value)}]"
+    return _ENCODER.encode(value)
 
 
 def _number(text: str) -> int | exact_json.Number:
@@ -72,3 +76,4 @@ def _sorted_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
 _DECODER: Final = json.JSONDecoder(
     object_pairs_hook=_sorted_object, parse_float=_number, parse_int=_number
 )
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))

@@ -1,5 +1,7 @@
 """The unique key that is derived from a job's name and payload."""
 
+import inspect
+import sys
 from hashlib import sha256
 
 import pytest
@@ -50,24 +52,15 @@ def test_a_job_of_an_earlier_client_is_still_a_duplicate(version: int, is_found:
 
 
 @pytest.mark.parametrize(
-    ("recursion_limit", "levels", "leaf", "is_normalized"),
-    [
-        (1000, 498, b"1.10", True),
-        (1000, 499, b"1.10", False),
-        (1000, 499, b"1", True),
-        (1501, 748, b"1.10", True),
-        (1501, 749, b"1.10", False),
-    ],
+    ("excess", "leaf", "is_normalized"),
+    [(0, b"1.10", True), (1, b"1.10", False), (1, b"1", True)],
 )
-def test_a_deep_payload_keeps_the_key_of_0_8(
-    monkeypatch: pytest.MonkeyPatch,
-    recursion_limit: int,
-    levels: int,
-    leaf: bytes,
-    is_normalized: bool,
-) -> None:
-    """Otherwise a retry across the upgrade would create a second job."""
-    monkeypatch.setattr("sys.getrecursionlimit", lambda: recursion_limit)
+def test_a_deep_payload_keeps_the_key_of_0_8(excess: int, leaf: bytes, is_normalized: bool) -> None:
+    """Otherwise a retry across the upgrade would create a second job.
+
+    0.8 wrote a fraction with two frames per level and three more, or else hashed the bytes.
+    """
+    levels = (sys.getrecursionlimit() - len(inspect.stack(0)) - 3) // 2 + excess
     payload = b"[ " * levels + leaf + b"]" * levels
     normalized = payload.replace(b" ", b"").replace(b"1.10", b"1.1")
     assert derive_key("j", payload) == key_of_bytes("j", normalized if is_normalized else payload)
