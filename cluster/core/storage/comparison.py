@@ -53,7 +53,6 @@ PASS_EVERY_S: Final = 30.0  # the pause after the last slice
 GATHER_S: Final = 0.05  # requests of several nodes within this time share one comparison
 ORDER_TIMEOUT_S: Final = 2.0  # for the leader's response
 APPLY_TIMEOUT_S: Final = 4.0  # for reaching its index
-COMMIT_FSYNCS_MAX: Final = 4  # fsyncs that one commit may wait for
 WORKING_EVERY_S: Final = 1.0
 SILENCE_S_MAX: Final = 5.0
 ROUNDS_MAX: Final = 64
@@ -416,8 +415,7 @@ class Comparisons:
         core = self._core
         while True:
             index = core.log.last.index
-            commit_timeout_s = core.timing.election_max + COMMIT_FSYNCS_MAX * core.fsync_s
-            with trio.move_on_at(min(deadline, trio.current_time() + commit_timeout_s)):
+            with trio.move_on_at(min(deadline, trio.current_time() + core.timing.election_max)):
                 await event.wait()
             if event.is_set() or trio.current_time() >= deadline:
                 return True
@@ -425,12 +423,17 @@ class Comparisons:
                 return False
 
     def _can_stop_waiting(self, round_: _Round) -> bool:
-        """Return whether a voter waits for a snapshot, and no state is suspected of damage."""
-        core = self._core
+        """Return whether a voter waits for a snapshot that this round can no longer confirm.
+
+        A witness that is only slow may still find a difference, so it counts while it is connected.
+        """
+        core, order = self._core, round_.order
+        is_backup = order["paced"]  # it delays no snapshot
+        if is_backup or self.problem is not None:
+            return False
+        witnesses = [n for n in order["members"] if n == core.name or core.is_connected(n)]
         is_voter_waiting = not set(core.snapshots_due()).isdisjoint(core.members.voters)
-        is_backup = round_.order["paced"]  # it delays no snapshot
-        digests = {result["digest"] for result in round_.results.values()} - {None}
-        return is_voter_waiting and not is_backup and self.problem is None and len(digests) <= 1
+        return is_voter_waiting and not core.members.is_quorum(witnesses)
 
     def _record(self, order: Message, own: Slice, verdict: ComparisonVerdict, began: float) -> None:
         """Count the differences, and follow the progress of the pass."""

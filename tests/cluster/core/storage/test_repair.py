@@ -264,9 +264,9 @@ def pause_in_next_comparison(world: World, name: str) -> None:
     handlers["compare"] = pause
 
 
-@pytest.mark.parametrize("cause", ["pause", "slow disks"])
+@pytest.mark.parametrize("cause", ["pause", "slow disks", "slow witness"])
 def test_slow_commits_spread_no_damage(cause: str) -> None:
-    """The leader awaits a witness that has differed before, or that is no slower than itself."""
+    """The leader awaits a connected witness, even if it knows of no difference yet."""
 
     async def script(world: World) -> None:
         intact, lagging = await followers(world)
@@ -278,17 +278,17 @@ def test_slow_commits_spread_no_damage(cause: str) -> None:
             await leave_behind(world, lagging, client)
             for _ in range(3):
                 writers.start_soon(keep_writing, client)
-            for fsync_s in (0.1, 0.25, 0.8) if cause == "slow disks" else ():
-                for each in (name, intact):
-                    world.stage.slow_disk(each, (fsync_s, 0.0))
-                await trio.sleep(2)
+            if cause == "pause":
+                pause_in_next_comparison(world, intact)
+            else:
+                for fsync_s in (0.1, 0.25, 0.8):
+                    for each in (name, intact) if cause == "slow disks" else (intact,):
+                        world.stage.slow_disk(each, (fsync_s, 0.0))
+                    await trio.sleep(2)
             change_row(world, name)
             world.machines[intact].is_damaged = True  # it cannot tell which side is wrong
             world.machines[lagging].start()
             await until(partial(has, world, name, lambda node: node.comparisons.problem))
-            if cause == "pause":
-                pause_in_next_comparison(world, intact)
-                await trio.sleep(5)
             assert node_of(world, lagging).raft_log.get_meta(UNCONFIRMED_NOTE) is None
             writers.cancel_scope.cancel()
         for each in (name, intact):
