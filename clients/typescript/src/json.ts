@@ -5,7 +5,7 @@ import { DefiniteError, malformed, messageOf } from "./errors.js";
 import { isEssential, lossIn } from "./losses.js";
 
 // Python's typed times have a zone suffix, which `new Date` rejects. Its bracket is escaped.
-const ZONED_TIME = /("\d[\dT:.+-]{7,})\\u005b[^"\\]*\]"/g;
+const ZONED_TIME = /("\d[\dT:.+-]{7}[\dT:.+-]*)\\u005b[^"\\]*\]"/g;
 const STRING_OR_LONG_INTEGER = /"[^"]*"|(?<![-+.\deE])-?\d{16}\d*(?![.\deE])/g;
 
 type Members = Record<string, unknown>;
