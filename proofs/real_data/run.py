@@ -26,7 +26,7 @@ from proofs.real_data.verify import (
 from proofs.reporting.bars import Bars
 from proofs.reporting.outcome import Check, Outcome
 from tests.harness.processes import RealCluster
-from tests.harness.waiting import until
+from tests.harness.waiting import TIMEOUT_S, until
 from tremula.client import Client
 
 SHELL: Final = "deletes"
@@ -94,12 +94,12 @@ class _Proof:
         self._outcome = outcome
         self._deletes = options.churn_rounds * KEYS
         self._events = 0
-        self._timeout_s = 60.0
+        self._timeout_s = 2 * TIMEOUT_S  # a short import writes serially
 
     async def write(self, file: Path, records: int) -> History:
         """Run the import and churn under faults, and return the churn's acknowledged changes."""
         self._events = records + 3 * self._deletes
-        self._timeout_s = 60.0 + records / 200
+        self._timeout_s += records / 200
         importing = Import(self._cluster, file, records)
         progress = Progress(records)
         faults = Faults(self._cluster, importing, progress, self._timeout_s)
