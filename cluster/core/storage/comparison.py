@@ -329,7 +329,8 @@ class Comparisons:
         Diverged if the node is outvoted.
         """
         order, began = round_.order, trio.current_time()
-        await self._wait(round_, round_.is_opened, began + APPLY_TIMEOUT_S)
+        with trio.move_on_after(self._apply_timeout_s(order)):
+            await round_.is_opened.wait()
         round_.is_opened.set()
         if (reader := round_.reader) is None:
             return None
@@ -403,37 +404,22 @@ class Comparisons:
             if trio.current_time() >= deadline:
                 return
             round_.changed = trio.Event()
-            if not await self._wait(round_, round_.changed, deadline):
-                return
+            with trio.move_on_at(deadline):
+                await round_.changed.wait()
 
-    async def _wait(self, round_: _Round, event: trio.Event, deadline: float) -> bool:
-        """Wait for an event until `deadline`. Return False if writes cannot wait for this round.
+    def _apply_timeout_s(self, order: Message) -> float:
+        """Return how long to wait for a round's index.
 
-        A voter that needs a snapshot gets it only after the round. If no majority commits without
-        that voter, the round would wait for it in turn.
+        A voter that needs a snapshot gets it only after the round, but the index may commit only
+        with that voter. So the wait is short if the members are too few to confirm a snapshot.
         """
-        core = self._core
-        while True:
-            index = core.log.last.index
-            with trio.move_on_at(min(deadline, trio.current_time() + core.timing.election_max)):
-                await event.wait()
-            if event.is_set() or trio.current_time() >= deadline:
-                return True
-            if core.commit_index < index and self._can_stop_waiting(round_):
-                return False
-
-    def _can_stop_waiting(self, round_: _Round) -> bool:
-        """Return whether a voter waits for a snapshot that this round can no longer confirm.
-
-        A witness that is only slow may still find a difference, so it counts while it is connected.
-        """
-        core, order = self._core, round_.order
+        core, members = self._core, order["members"]
         is_backup = order["paced"]  # it delays no snapshot
-        if is_backup or self.problem is not None:
-            return False
-        witnesses = [n for n in order["members"] if n == core.name or core.is_connected(n)]
+        can_confirm = core.members.is_quorum(members) or self._are_others_damaged(members)
         is_voter_waiting = not set(core.snapshots_due()).isdisjoint(core.members.voters)
-        return is_voter_waiting and not core.members.is_quorum(witnesses)
+        if is_voter_waiting and not (can_confirm or is_backup or self.problem):
+            return core.timing.election_max
+        return APPLY_TIMEOUT_S
 
     def _record(self, order: Message, own: Slice, verdict: ComparisonVerdict, began: float) -> None:
         """Count the differences, and follow the progress of the pass."""

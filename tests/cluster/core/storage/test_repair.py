@@ -218,7 +218,7 @@ async def leave_behind(world: World, name: str, client: Client) -> None:
         await trio.sleep(0.05)
 
 
-@pytest.mark.parametrize("lost", [None, "leader", "follower", "witness"])
+@pytest.mark.parametrize("lost", [None, "leader", "follower"])
 def test_writes_do_not_wait_for_the_comparison_of_a_snapshot(lost: str | None) -> None:
     """Its index may commit only with the receiver. A working majority still confirms it."""
 
@@ -228,12 +228,8 @@ def test_writes_do_not_wait_for_the_comparison_of_a_snapshot(lost: str | None) -
         survivor, victim = (other, name) if lost == "leader" else (name, other)
         async with world.open_client(1_731, world.fork_random(), first=survivor) as client:
             await leave_behind(world, lagging, client)
-            crash = world.machines[victim].crash
-            if lost == "witness":  # it fails in the middle of the comparison
-                handlers = node_of(world, other).peering.handlers
-                handlers["compare"] = lambda sender, order: world.stage.after(0, crash)
-            elif lost is not None:
-                crash()
+            if lost is not None:
+                world.machines[victim].crash()
             world.machines[lagging].start()
             await until(partial(has, world, survivor, lambda node: node.core.snapshots_due()))
             await trio.sleep(0.1)
@@ -264,9 +260,27 @@ def pause_in_next_comparison(world: World, name: str) -> None:
     handlers["compare"] = pause
 
 
-@pytest.mark.parametrize("cause", ["pause", "slow disks", "slow witness"])
+def disconnect_before_next_hash(world: World, name: str, witness: str) -> None:
+    """Cut the link for 1.5 s, as if the witness were still hashing a large state."""
+    handlers, stage = node_of(world, name).peering.handlers, world.stage
+    receive = handlers["compare_result"]
+
+    def delay(sender: str, result: Message) -> None:
+        if "working" in result:
+            return
+        handlers["compare_result"] = receive
+        for ends in ((name, witness), (witness, name)):
+            stage.cut(*ends)
+            stage.after(1.5, partial(stage.heal, *ends))
+        stage.disconnect(name, witness)
+        stage.after(3, partial(receive, sender, result))
+
+    handlers["compare_result"] = delay
+
+
+@pytest.mark.parametrize("cause", ["pause", "disconnection", "slow disks", "slow witness"])
 def test_slow_commits_spread_no_damage(cause: str) -> None:
-    """The leader awaits a connected witness, even if it knows of no difference yet."""
+    """The leader awaits its witness, even if it knows of no difference yet."""
 
     async def script(world: World) -> None:
         intact, lagging = await followers(world)
@@ -280,6 +294,8 @@ def test_slow_commits_spread_no_damage(cause: str) -> None:
                 writers.start_soon(keep_writing, client)
             if cause == "pause":
                 pause_in_next_comparison(world, intact)
+            elif cause == "disconnection":
+                disconnect_before_next_hash(world, name, intact)
             else:
                 for fsync_s in (0.1, 0.25, 0.8):
                     for each in (name, intact) if cause == "slow disks" else (intact,):
