@@ -180,6 +180,8 @@ class Storage:
                 # All members of a new cluster know this version; an existing cluster's may not.
                 if any(row[:2] == [identity.node, identity.uid] for row in identity.founders):
                     state.store_entry_version(connection, self._founding_version)
+            # After a power cut, the log could not restore that version.
+            state.checkpoint(connection)
         elif meta.cluster_id != self._directory.identity.cluster_id:
             raise CorruptState(str(path), f"it belongs to cluster {meta.cluster_id}")
         return Machine(connection)

@@ -7,7 +7,7 @@ import os
 import resource
 import shutil
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
 
@@ -57,6 +57,14 @@ async def snapshot_of(home: MemberStorage) -> SnapshotSource | None:
         assert ready == []
     assert len(ready) == 1
     return ready[0]
+
+
+async def test_a_founder_keeps_its_entry_version_after_a_power_cut(
+    tmp_path: Path, homes: Callable[..., MemberStorage]
+) -> None:
+    """Without it, a founder would write old entries, and later upgrade its state alone."""
+    with closing(homes(tmp_path / "a").crash(tmp_path / "copy", lost="*-wal")) as connection:
+        assert state.entry_version(connection) == operations.VERSION
 
 
 def send(source: SnapshotSource, to: MemberStorage) -> None:
