@@ -486,7 +486,11 @@ CUT = {"compact_entries": 20}
 BUSY_CUT = {**CUT, "workloads": ("retained", "ring", "partitioned")}
 COMPETING = {"workloads": ("competing",)}
 PARTITIONED = {"workloads": ("partitioned",)}
-RELOADS = {**HANDLERS, "faults": {"reload": 1.0}, "membership_rate": 0.0}
+# On slow disks, a reload often finds handled events that have no checkpoint yet.
+RELOADS = {
+    **HANDLERS, "faults": {"reload": 1.0}, "membership_rate": 0.0,
+    "fsync_s": (0.01, 0.03), "think_s": 0.05,
+}  # fmt: skip
 POLICIES = {"workloads": ("policies",)}
 ABSENCE = {**HANDLERS, "faults": {"absence": 1.0}}
 LATER = {"workloads": ("later",)}
