@@ -38,6 +38,10 @@ GETS_PER_WRITE: Final = 32
 """Flush after this many responses, so that the client can process them while the rest is served:
 measured a sixth faster. Responses to mutations are not split like this, because the client would
 react to the first half by sending a smaller next entry."""
+TURN_S: Final = 0.002
+TURN_READS_MAX: Final = 32
+"""Queued reads that end quickly share a turn of the event loop. A busy node has few turns, so
+hundreds of such reads would otherwise time out."""
 INTERRUPT_EVERY_S: Final = 0.1
 
 T = TypeVar("T")
@@ -169,11 +173,12 @@ class ReadScheduler:
                 caller.flush()
 
     async def run(self) -> None:
-        """Serve queued reads until cancelled. Yield after each, so that heartbeats are not late."""
+        """Serve queued reads until cancelled. Yield often, so that heartbeats are not late."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self._queued.wait()
                 self._queued = trio.Event()
+                served, turn_ends = 0, trio.current_time() + TURN_S
                 while self._queues:
                     caller, read = self._take_next()
                     if not caller.is_pending(read.request_id):
@@ -190,7 +195,10 @@ class ReadScheduler:
                     else:
                         self._parked[caller] = [read]
                         nursery.start_soon(self._unpark_when_drained, caller)
-                    await trio.lowlevel.checkpoint()
+                    served += 1
+                    if served == TURN_READS_MAX or trio.current_time() >= turn_ends:
+                        await trio.lowlevel.checkpoint()
+                        served, turn_ends = 0, trio.current_time() + TURN_S
 
     def _serve(self, caller: Caller, read: Read) -> None:
         try:

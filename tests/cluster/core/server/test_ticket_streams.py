@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
+from math import inf
+from typing import Any
 
 import pytest
+import trio
 
-from cluster.core.server import ServerLimits
+from cluster.core.server import ServerLimits, reads
 from cluster.core.server.admission import Credentials
 from tests.cluster.client_cluster import QUICK, cluster_of
 from tests.cluster.core.machine.access.tickets import LATER_MS, ticket_of
@@ -66,3 +70,27 @@ async def test_credits_count_before_the_stream_begins() -> None:
             link.flush()
             await until(lambda: len(active) == 1)
             assert [stream.subscription.credits for stream in active] == [7]
+
+
+async def test_many_checks_share_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a turn of the event loop for each, a busy node let a burst of viewers time out."""
+    served: Counter[int] = Counter()  # by how often the scheduler's task had been resumed
+    serve = reads.ReadScheduler._serve
+
+    def count(*arguments: Any) -> None:
+        served[trio.lowlevel.current_task()._schedule_points] += 1
+        serve(*arguments)
+
+    async with cluster_of(1) as cluster:
+        token = await token_with(cluster, "topics.read:>")
+        ticket = (await ticket_of(cluster, Credentials(None, token), LATER_MS)).token
+        options = replace(QUICK, token=ticket, shares_tickets=True)
+        monkeypatch.setattr(reads.ReadScheduler, "_serve", count)
+        monkeypatch.setattr(reads, "TURN_S", inf)
+        async with (
+            open_client(cluster.endpoints, options=options) as client,
+            trio.open_nursery() as nursery,
+        ):
+            for _ in range(200):
+                nursery.start_soon(client.request, "ticket.check", [ticket])
+    assert max(served.values()) == reads.TURN_READS_MAX
