@@ -32,7 +32,7 @@ from cluster.core.members.address_book import AddressBook
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.core import Core
 from cluster.core.raft.sqlite_log import SqliteLog
-from hooks.execution.events.partition import Item, PartitionWork
+from hooks.execution.events.partition import PartitionWork
 from hooks.execution.service import HookService
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import Checkpoint, HandlerProgress
@@ -48,7 +48,6 @@ from tests.simulation.mutants.mutant import Mutant, Plant, edit
 from tremula.events.addressing import ADDRESSED
 from tremula.groups.assignment import Partition, assign
 from tremula.limits.events import DELAYED_PUBLISHED_MAX
-from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Succeeded
 from tremula.values.rejection import Rejection
 
@@ -369,18 +368,6 @@ def a_reload_forgets_what_was_done(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(hooks.execution.runtime, "take_over", hurry)
 
 
-def the_newest_event_is_coalesced(patch: pytest.MonkeyPatch) -> None:
-    """Debouncing handles the oldest pending event of a key, instead of the newest."""
-
-    def keep_the_first(self: PartitionWork, item: Item, delivery: Delivery) -> Item:
-        newer = Item(delivery, item.queue)
-        newer.finish()
-        self.open[newer.revision] = newer
-        return newer
-
-    patch.setattr(PartitionWork, "supersede", keep_the_first)
-
-
 # --- delayed events, schedules, message ids, retention and replays ---
 
 
@@ -491,7 +478,6 @@ RELOADS = {
     **HANDLERS, "faults": {"reload": 1.0}, "membership_rate": 0.0,
     "fsync_s": (0.01, 0.03), "think_s": 0.05,
 }  # fmt: skip
-POLICIES = {"workloads": ("policies",)}
 ABSENCE = {**HANDLERS, "faults": {"absence": 1.0}}
 LATER = {"workloads": ("later",)}
 SCHEDULES = {"workloads": ("schedules",)}
@@ -563,7 +549,6 @@ MUTANTS = [
     Mutant(a_failed_event_counts_as_done, "never handled|no effect of", pinned=HANDLERS),
     Mutant(effects_leave_the_cursor_behind, "effects more than once|are done", pinned=HANDLERS),
     Mutant(a_reload_forgets_what_was_done, "handled again though", pinned=RELOADS),
-    Mutant(the_newest_event_is_coalesced, "never handled", pinned=POLICIES),
     # batches
     Mutant(
         edit(

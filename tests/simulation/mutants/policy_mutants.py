@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cluster.features.handlers import key_rounds
 from cluster.features.handlers.worker_session import WorkerSession
 from hooks.control import waiting
-from hooks.execution.events.partition import PartitionWork
+from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.membership import roster
 from hooks.execution.membership.lanes import Lanes
 from hooks.execution.running.predecessors import Predecessors
@@ -22,10 +24,25 @@ from tremula.client.api.hook_worker.attachment import HookAttachment
 from tremula.client.api.hook_worker.calls import HookCalls
 from tremula.client.api.hook_worker.session import HookSession
 from tremula.jobs.backoff import Backoff
+from tremula.runtime.api.delivery import Delivery
 
 POLICIES = {**QUIET, "workloads": ("policies",)}
 
-POLICY_MUTANTS = [
+
+def the_newest_event_is_coalesced(patch: pytest.MonkeyPatch) -> None:
+    """Debouncing handles the oldest pending event of a key, instead of the newest."""
+
+    def keep_the_first(self: PartitionWork, item: Item, delivery: Delivery) -> Item:
+        newer = Item(delivery, item.queue)
+        newer.finish()
+        self.open[newer.revision] = newer
+        return newer
+
+    patch.setattr(PartitionWork, "supersede", keep_the_first)
+
+
+POLICY_MUTANTS = [Mutant(the_newest_event_is_coalesced, "never handled", pinned=POLICIES)]
+POLICY_MUTANTS += [
     Mutant(edit(name, function, old, new), by, pinned=POLICIES)
     for name, function, old, new, by in (
         ("debounce_is_halved", coalescing.debounced_until_ms,

@@ -22,7 +22,7 @@ async def hang(cluster: Cluster) -> None:
     async with cluster.client() as client:
         await client.put("k", b"old")
         await commit_in_threads(cluster)
-        await cluster.sleep(0.1)
+        await cluster.sleep(5)  # a checkpoint that is still due would block the event loop instead
         cluster.slow_disk("a", 15)
         with pytest.raises(OutcomeUnknown):
             await client.put("k", b"new")

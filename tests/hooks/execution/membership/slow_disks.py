@@ -7,6 +7,7 @@ from cluster.core.machine import operations
 from cluster.core.node.node import Node
 from simulation.testing import Cluster
 
+FIRST_CHECKPOINT_S = 3.0
 _NOTHING = operations.pack(0, 0, "group.keepalive", [""])
 
 
@@ -22,6 +23,8 @@ def node_of(cluster: Cluster, name: str) -> Node:
 
 async def slow_down(cluster: Cluster, names: Sequence[str], fsync_s: float) -> None:
     """Raise the time of an fsync in steps that are too small for a commit to hang."""
+    # Until its first checkpoint, a node may sync its state on the event loop, and lose its lead.
+    await cluster.sleep(max(0.0, FIRST_CHECKPOINT_S - cluster.now))
     for step_s in [each for each in (0.11, 1.2) if each < fsync_s] + [fsync_s]:
         for name in names:
             cluster.slow_disk(name, step_s + 0.001)

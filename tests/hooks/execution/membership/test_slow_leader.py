@@ -50,7 +50,8 @@ async def replace_leader(fault: str, has_old_peers: bool, cluster: Cluster) -> N
         for name in cluster.names:
             del node_of(cluster, name).peering.handlers["delay"]
     await degrade(cluster, fault, [leader])
-    last_put_s = await write_for(cluster, 8, via=leader)
+    # The stalls of "cpu" are just below the limit, so only some writes in a row exceed it.
+    last_put_s = await write_for(cluster, 30 if fault == "cpu" else 8, via=leader)
     assert cluster.leader != leader, "the slow node still leads"
     assert last_put_s < 0.5
 
