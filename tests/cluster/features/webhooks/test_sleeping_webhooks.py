@@ -143,9 +143,9 @@ async def test_a_receivers_pause_does_not_pass_to_the_first_url(
             await until(is_paused)
             await client.webhooks.update("ep_s", url=healthy.url)
             (member,) = await _members(client)
-            count = len(healthy.received)
             await client.request("group.leave", [member, "hook.ep_s"])
-            await until(lambda: len(healthy.received) > count)
+            await client.publish("shop.paid", "after leaving")  # the held ones may have arrived
+            await until(lambda: any(b"after leaving" in each.body for each in healthy.received))
 
 
 @pytest.mark.slow
