@@ -82,15 +82,14 @@ class Defragmenter:
             status = self._status
             status.update(state="running", error=None, copied_bytes=0, total_bytes=0)
             try:
-                await self._rewrite_files()
-            except BaseException as raised:
-                error = unwrap_single(raised)
+                problem = await self._try_to_rewrite_files()
+            except BaseException:
                 status.update(state="failed", error="it was interrupted")
-                if not self._is_harmless(error):
-                    raise
-                status["error"] = error.detail if isinstance(error, Rejected) else str(error)
-                self._log.warning("defragmentation failed", problem=status["error"])
-                raise _failure(status["error"]) from None
+                raise
+            if problem is not None:
+                status.update(state="failed", error=problem)
+                self._log.warning("defragmentation failed", problem=problem)
+                raise _failure(problem)
             status["state"] = "done"
             sizes = {name: status[name] for name in ("before_bytes", "after_bytes")}
             self._log.info("defragmented", **sizes)
@@ -100,10 +99,17 @@ class Defragmenter:
         assert self._replica.storage is not None, "only a node that belongs to a cluster is served"
         return self._replica.storage
 
-    def _is_harmless(self, error: BaseException) -> bool:
-        """Check whether the node can continue. It cannot if the new state failed to open."""
-        known = (TremulaError, StorageFailed, CorruptState, OSError, apsw.Error)
-        return isinstance(error, known) and not self._storage.is_closed
+    async def _try_to_rewrite_files(self) -> str | None:
+        """Return why the files were not rewritten. Raise only if the node cannot continue."""
+        problem = None
+        try:
+            await self._rewrite_files()
+        except* (TremulaError, StorageFailed, CorruptState, OSError, apsw.Error) as errors:
+            if self._storage.is_closed:  # the new state failed to open
+                raise
+            first = unwrap_single(errors.exceptions[0])  # one cause can fail several tasks
+            problem = first.detail if isinstance(first, Rejected) else str(first)
+        return problem
 
     async def _rewrite_files(self) -> None:
         index = self._replica.index
