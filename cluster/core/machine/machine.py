@@ -259,12 +259,17 @@ class Machine:
         """Mark the machine as failed after a disk error.
 
         Every later call raises the same error, because the first caller to see it may have been
-        only a reader.
+        only a reader. So does every query, which would miss the entries that are rolled back.
         """
         self._failed = True
         self._roll_back()
-        self._disk_error = storage_error(self.connection.filename, error)
-        return self._disk_error
+        failure = self._disk_error = storage_error(self.connection.filename, error)
+
+        def refuse_query(*query: object) -> bool:
+            raise failure
+
+        self.connection.exec_trace = refuse_query
+        return failure
 
     @property
     def is_usable(self) -> bool:

@@ -68,6 +68,7 @@ class VerifyingConnection(apsw.Connection):
         """Close. A write-ahead file that cannot be verified is left for the next open to check."""
         if self._counter is not None:
             with suppress(apsw.Error):
+                self.exec_trace = None  # a failed machine has refused all queries
                 if self.in_transaction:
                     self.execute("ROLLBACK")
                 verify_frames(self)

@@ -344,6 +344,7 @@ def test_an_unexpected_exception_leaves_the_state_unchanged() -> None:
     before, digest = driver.rows(), driver.machine.digest
     with pytest.raises(apsw.ConstraintError, match="bug"):
         driver.entry(put("b"), put("bug"))
+    driver.connection.exec_trace = None  # a failed machine refuses queries
     assert driver.rows() == before
     assert (driver.machine.applied_index, driver.machine.digest) == (2, digest)
     with pytest.raises(apsw.ConstraintError, match="bug"):
@@ -374,6 +375,9 @@ def test_a_storage_error_stops_the_machine() -> None:
         driver.machine.commit()
     with pytest.raises(apsw.ConstraintError, match="full"):
         driver.entry(put("c"))
+    with pytest.raises(apsw.ConstraintError, match="full"):
+        driver.rows()
+    driver.connection.exec_trace = None
     assert driver.rows() == before
 
 

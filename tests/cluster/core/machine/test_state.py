@@ -347,6 +347,7 @@ def test_a_full_disk_stops_the_machine(tmp_path: Path) -> None:
         driver.do("put", "huge", bytes(VALUE_BYTES_MAX))
     with pytest.raises(StorageFailed, match="full"):  # later calls report the same cause
         driver.do("put", "small", b"")
+    driver.connection.exec_trace = None  # a failed machine refuses queries
     assert driver.rows() == before
     driver.reopen()
     assert driver.rows() == before
