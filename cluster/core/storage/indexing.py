@@ -307,8 +307,12 @@ class EventIndex:
     def report_error(self, error: apsw.Error) -> None:
         """Handle a reader's error. Without the index, results are the same but slower."""
         if isinstance(storage_error(str(self.path), error), CorruptState):
-            self._view = None
-            self._problem = str(error)
+            self.discard(str(error))
+
+    def discard(self, problem: str) -> None:
+        """Stop using a damaged file, and rebuild it."""
+        self._view = None
+        self._problem = problem
 
     # --- the file ---
 

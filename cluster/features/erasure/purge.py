@@ -11,12 +11,14 @@ data directory purges when it sees that its report is missing.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
 import trio
 
+from cluster.core.net.listener import OUT_OF_DESCRIPTORS
 from cluster.core.node.local_client import LocalClient
 from cluster.core.node.replica import Replica
 from cluster.core.storage.datadir import INCOMING, LOG, STATE
@@ -85,12 +87,12 @@ class Purger:
         if purge.erasure_id < erasure_id:
             try:
                 await self._purge(done_index)
-                purge = self._purged = Purge(erasure_id, self._copies(), None)
+                purge = self._purged = Purge(erasure_id, await self._copies(), None)
             except TremulaError as error:
                 purge = purge._replace(problem=f"it cannot rewrite {STATE}: {error.message()}")
         remaining = [name for name in purge.leftovers if (directory.path / name).exists()]
         if len(purge.leftovers) == ERASURE_LEFTOVERS_MAX:  # the list may have been cut
-            remaining = self._copies()
+            remaining = await self._copies()
         purge = purge._replace(leftovers=remaining)
         if purge != reported:
             await self.client.propose("erasure.purged", [uid, *purge])
@@ -107,14 +109,25 @@ class Purger:
             self._scrubbed_to = done_index
         await self.rewrite_state()
         engine.snapshots.close()  # transfers start again, with snapshots that have no remains
-        for path in list(self.replica.directory.path.glob(f"{_TEMPORARY}*")):
-            while path.exists():  # noqa: ASYNC110
+        for name in await self._list_directory():
+            path = self.replica.directory.path / name
+            while name.startswith(_TEMPORARY) and path.exists():  # noqa: ASYNC110
                 await trio.sleep(TEMPORARY_POLL_INTERVAL_S)
 
-    def _copies(self) -> list[str]:
+    async def _copies(self) -> list[str]:
         """List copies of the databases. The node does not delete them: one may be the last copy of
         data that the cluster has lost."""
-        names = (path.name for path in self.replica.directory.path.iterdir())
+        names = await self._list_directory()
         others = (n for n in names if n not in _LIVE and not n.startswith((_TEMPORARY, INCOMING)))
         copies = sorted(name for name in others if name.startswith(_COPIES))
         return copies[:ERASURE_LEFTOVERS_MAX]
+
+    async def _list_directory(self) -> list[str]:
+        """List the data directory, as soon as a file descriptor is free."""
+        while True:
+            try:
+                return os.listdir(self.replica.directory.path)
+            except OSError as error:
+                if error.errno not in OUT_OF_DESCRIPTORS:
+                    raise
+            await trio.sleep(RETRY_S)

@@ -22,7 +22,7 @@ import apsw
 import trio
 
 from cluster.core.machine import state
-from cluster.core.machine.corruption import CorruptState
+from cluster.core.machine.corruption import CorruptState, find_damage, translate_errors
 from cluster.core.machine.dense_copy import copy_rows
 from cluster.core.machine.machine import Machine
 from cluster.core.raft.log import StorageFailed
@@ -30,7 +30,7 @@ from cluster.core.storage.disk_space import DiskSpace
 from cluster.core.storage.indexing import EventIndex
 from cluster.core.storage.large_files import keep_open, sync_data
 from cluster.core.storage.storage import Storage
-from cluster.core.system.blocking import Blocking
+from cluster.core.system.blocking import Blocking, cancellation_check
 from cluster.core.system.logs import NodeLog
 from cluster.core.system.private_files import create_private_database
 from tremula.errors import Rejected, TremulaError, unwrap_single
@@ -126,13 +126,34 @@ class Defragmenter:
         async with self._temporary_copy(self._replica.directory.state_path) as (path, keep_old):
             with storage.recording() as entries:
                 follower = _Follower(storage, entries)
-                await self._copy(storage.open_reader, path, follower.check)
+                try:
+                    await self._copy(storage.open_reader, path, follower.check)
+                except Exception as error:
+                    if find_damage(error, path):  # in the state, or only in the copy
+                        await self._verify_state(follower)
+                    raise
                 with closing(state.connect(path)) as connection:
                     follower.open(connection)
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(follower.run)
                         await self._switch(follower, path, keep_old)
         return storage.sizes()[0]
+
+    async def _verify_state(self, follower: _Follower) -> None:
+        """Start a repair if `state.db` is damaged. Nothing else may read that page for hours."""
+        path, storage = self._replica.directory.state_path, self._storage
+
+        def verify() -> None:
+            with translate_errors(path), closing(storage.open_reader()) as reader:
+                state.verify(reader, check)
+
+        async with cancellation_check() as check:
+            try:
+                await self._blocking(verify)
+            except CorruptState as damage:
+                follower.check()  # a snapshot may have replaced the file
+                storage.report_damage(damage)
+                raise _failure(f"{path.name} is damaged: run `cluster doctor`") from None
 
     async def _switch(self, follower: _Follower, path: Path, keep_old: Callable[[], None]) -> None:
         """Wait until the copy has caught up, and then put it in place of `state.db`.
@@ -152,7 +173,13 @@ class Defragmenter:
         async with self._temporary_copy(index.path) as (path, keep_old), index.paused():
             if not index.is_open:
                 return None
-            await self._copy(index.connect, path, lambda: None)
+            try:
+                await self._copy(index.connect, path, lambda: None)
+            except Exception as error:
+                if (damage := find_damage(error, index.path)) is None:
+                    raise
+                index.discard(damage.detail)
+                raise _failure(f"{index.path.name} is damaged, and is being rebuilt") from None
             await self._sync(path)
             with closing(state.connect(path)) as connection:
                 connection.pragma("journal_mode", "WAL")
