@@ -13,6 +13,7 @@ import pytest
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--slice", type=parse_slice, metavar="K/N", help="run one of N slices")
+    parser.addoption("--slice-only", metavar="MARKER", help="slice these tests, and run all others")
 
 
 @pytest.hookimpl(trylast=True)  # after -m and -k
@@ -20,9 +21,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if config.getoption("slice") is None:
         return
     wanted, count = config.getoption("slice")
-    numbers = dict(zip(items, assign_slices([item.nodeid for item in items], count), strict=True))
-    config.hook.pytest_deselected(items=[item for item in items if numbers[item] != wanted])
-    items[:] = [item for item in items if numbers[item] == wanted]
+    marker = config.getoption("slice_only")
+    sliced = [item for item in items if marker is None or item.get_closest_marker(marker)]
+    numbers = dict(zip(sliced, assign_slices([item.nodeid for item in sliced], count), strict=True))
+    config.hook.pytest_deselected(items=[item for item in sliced if numbers[item] != wanted])
+    items[:] = [item for item in items if numbers.get(item, wanted) == wanted]
 
 
 def parse_slice(text: str) -> tuple[int, int]:

@@ -55,6 +55,7 @@ def test_the_programs_of_the_indexes_guide_run(
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_the_programs_pass_mypy_strict(tmp_path: Path) -> None:
     """They are checked against the installed distribution, like a user's programs."""
     if sys.prefix == sys.base_prefix:

@@ -60,6 +60,19 @@ def test_each_test_runs_in_one_slice(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_only_marked_tests_can_be_sliced(tmp_path: Path) -> None:
+    """The others run in every slice."""
+    marked = CASES.replace("def test_many", "@pytest.mark.costly\ndef test_many")
+    (tmp_path / "test_cases.py").write_text(marked)
+    passed = []
+    for number in "12":
+        arguments = "-v", f"--slice={number}/2", "--slice-only=costly"
+        _, output = run_pytest(tmp_path, *arguments, plugin="tests.slices")
+        passed += re.findall(r"::(\S+) PASSED", output)
+    assert sorted(passed) == [*(f"test_many[{n}]" for n in range(5)), "test_one", "test_one"]
+
+
+@pytest.mark.slow
 def test_a_seed_decides_the_shuffled_order(tmp_path: Path) -> None:
     """All workers of a run must collect the same order, although they hash strings differently."""
     (tmp_path / "test_cases.py").write_text(CASES)

@@ -80,6 +80,7 @@ def selected(root: Path, current: Path) -> set[str]:
         ("tests/a/test_files.py", '"docs"', '"pages"', "page manual"),
         ("tests/a/test_files.py", "\nD", "pytestmark = skip\nD", "project program page manual"),
         ("tests/a/test_files.py", "def test_page", "@pytest.mark.slow\ndef test_page", ""),
+        ("tests/a/test_files.py", "def test_page", "@pytest.mark.costly\ndef test_page", ""),
         ("tests/a/test_files.py", "def test_page", "@pytest.mark.full\ndef test_page", "page"),
         ("docs/first.md", "code", "other", "page manual"),
         ("docs/second.md", "code", "other", "manual"),

@@ -16,8 +16,8 @@ APPLIES_TO_ALL: Final = re.compile(r"pytestmark|autouse|^(def )?pytest_", re.MUL
 LOADS_OWN_MODULE: Final = re.compile(r"(?<!\.)__name__(?! ==)|__file__(?!\)\.(parent|with_name))")
 MODULE_LIST: Final = "tests/assertions.py"
 """A plugin of all tests, which names helpers without using them."""
-SLOW_MARKER: Final = re.compile(r"^(@|pytestmark = )pytest\.mark\.slow$", re.MULTILINE)
-"""CI runs a test with or without it."""
+COST_MARKER: Final = re.compile(r"^(@|pytestmark = )pytest\.mark\.(slow|costly)$", re.MULTILINE)
+"""`./dev test --ci` runs a test with or without it."""
 TEST_MODULE: Final = re.compile(r"\btests(?:\.\w+)+")
 PATH: Final = re.compile(r"(?: / f?'\w[\w./-]*(?:'|/(?=\{)))+")  # as in `ROOT / 'docs' / 'a.md'`
 WORD: Final = re.compile(r"[\w-]++(?!://)")
@@ -29,7 +29,7 @@ class Statement:
 
     file: Path
     node: ast.stmt
-    source: str  # without comments, docstrings and `SLOW_MARKER`
+    source: str  # without comments, docstrings and `COST_MARKER`
     names: set[str]  # that it defines
     strings: str  # its string literals, one on each line
 
@@ -55,7 +55,7 @@ def statements(file: Path) -> list[Statement]:
     """Return the statements of a module, or none if it does not exist."""
     if not file.is_file():
         return []
-    module = ast.parse(SLOW_MARKER.sub("", file.read_text()))
+    module = ast.parse(COST_MARKER.sub("", file.read_text()))
     for node in ast.walk(module):
         if isinstance(node, (*FUNCTIONS, ast.ClassDef, ast.Module)):
             node.body = [each for each in node.body if not _is_docstring(each)]

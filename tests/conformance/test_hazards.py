@@ -42,6 +42,7 @@ def kinds(client: Client) -> dict[str, list[str]]:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("strict", ["false", "true"])
 @pytest.mark.parametrize("place", ["node", "supervised", "threads"])
 def test_a_hazard_is_logged_once_and_shown(place: str, strict: str, tmp_path: Path) -> None:

@@ -33,6 +33,7 @@ def resize(context):
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("place", ["supervised", pytest.param("program", marks=pytest.mark.full)])
 def test_an_event_that_kills_its_worker(tmp_path: Path, place: str) -> None:
     """The others share its first two losses. A redrive starts without any."""

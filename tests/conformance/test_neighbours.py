@@ -71,6 +71,7 @@ class Neighbours:
         return self.restarts()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "how", "queue_attempts"),
     [

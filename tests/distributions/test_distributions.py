@@ -53,6 +53,7 @@ async def run_application(cluster: RealCluster, python: str | Path, **variables:
     assert ran.stdout.split() == [b"rejected", b"42"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("versions", ["oldest", "newest"])
 async def test_the_client_alone_is_small_and_complete(tmp_path: Path, versions: str) -> None:
     """It works with its oldest dependencies and a released node, and with the newest of both."""
@@ -69,6 +70,7 @@ async def test_the_client_alone_is_small_and_complete(tmp_path: Path, versions: 
     await run_application(RealCluster(tmp_path, "a", environment=node), environment.python)
 
 
+@pytest.mark.costly
 def test_a_fastapi_route_is_tested_with_the_client_alone(tmp_path: Path) -> None:
     """This is the example of the testing guide. The simulator says what it needs."""
     environment = Environment(tmp_path / "venv")
@@ -94,6 +96,7 @@ def test_the_client_builds_from_its_sdist(tmp_path: Path) -> None:
     assert {name.partition("/")[0] for name in files} == {"tremula"}
 
 
+@pytest.mark.costly
 def test_pip_upgrades_the_last_release(tmp_path: Path) -> None:
     """Old import paths and the pytest plugin then work, and our own workloads can be added."""
     previous_release(release := tmp_path / "release")

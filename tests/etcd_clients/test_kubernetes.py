@@ -36,6 +36,7 @@ CREATE = ("create", "--validate=false")
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_kubernetes(store: Store, tmp_path: Path) -> None:
     """Objects are created, changed, listed and deleted, and a watch misses nothing."""
     folder = tmp_path / "kubernetes"

@@ -19,6 +19,7 @@ from tests.harness.waiting import until
 SUITE_TIMEOUT_S = 600.0
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("package", "module", "passed", "skipped"),
     [

@@ -214,6 +214,7 @@ async def test_kubernetes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_orders(tmp_path: Path) -> None:
     """A valid order reaches the warehouse. An unpaid order is dead-lettered, fixed and retried."""
@@ -241,6 +242,7 @@ async def test_orders(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_nightly_export(tmp_path: Path) -> None:
     """The export runs. Without its folder it fails and sends a mail; the retried job then
@@ -267,6 +269,7 @@ async def test_nightly_export(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_team_memory(tmp_path: Path) -> None:
     """Notes are linked and committed, and questions are answered.
@@ -311,6 +314,7 @@ async def test_team_memory(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_team_memory_in_discord(tmp_path: Path) -> None:
     """Signed commands get a response within Discord's time limit, and others get 401."""
@@ -349,6 +353,7 @@ async def test_team_memory_in_discord(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_box_office(tmp_path: Path) -> None:
     """A seat is held and sold once. The example's own tests pass too."""
@@ -405,6 +410,7 @@ def interrupt_answer(page: Page, agent: Application) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.skipif(
     not (NGINX and find_browser() and shutil.which("npm")), reason="needs nginx, Chromium and npm"
 )

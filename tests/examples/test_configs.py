@@ -35,6 +35,7 @@ def test_every_example_is_run_here() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_the_examples_work(tmp_path: Path) -> None:
     """Each node has all examples in its hooks.d, and its own output directory."""
     cluster = RealCluster(tmp_path)

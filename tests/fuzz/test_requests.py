@@ -11,6 +11,7 @@ from tremula.protocol import ERROR
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [0, 1], ids=["without veto rules", "with veto rules"])
 async def test_no_request_crashes_a_node_or_changes_it_when_refused(
     tmp_path: Path, seed: int

@@ -103,6 +103,7 @@ def test_code_that_runs_repeatedly_still_sees_macos(mac: Mac) -> None:
     assert mac.run("python platforms.py") == "darwin\n"
 
 
+@pytest.mark.costly
 def test_the_tutorial_works(mac: Mac) -> None:
     """It includes the shell handler, the death of the leader, and the program at the end."""
     hooks, program = re.findall(r"```python\n(.*?)```", TUTORIAL, re.DOTALL)
@@ -124,11 +125,13 @@ def test_the_tutorial_works(mac: Mac) -> None:
     assert mac.problems() == []
 
 
+@pytest.mark.costly
 def test_the_fixtures_work(mac: Mac) -> None:
     """The project has a test for each of them."""
     assert "3 passed" in mac.run("python -m pytest fixtures.py")
 
 
+@pytest.mark.costly
 def test_a_worker_runs_each_kind_of_function_also_after_a_closed_lid(mac: Mac) -> None:
     """Running work and sessions survive, and what has become due meanwhile happens."""
     with (

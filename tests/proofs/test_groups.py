@@ -30,6 +30,7 @@ KEYS = {1: "k", 2: "other", 3: "k", 4: "k"}
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_a_short_run_of_the_groups_proof(tmp_path: Path) -> None:
     """Despite kill -9 of the leader and of a consumer in each mode, no event is lost or duplicated
     in the log, keys stay in order, and every redelivery has a cause."""

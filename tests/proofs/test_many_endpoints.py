@@ -15,6 +15,7 @@ from proofs.webhooks import Event, Options, check, check_redeliveries, prove
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_events_arrive_in_order_although_the_leader_is_killed(tmp_path: Path) -> None:
     """A burst outlasts an outage. Then the leader dies while events are on their way."""
     options = Options(burst=3_000, downtime_s=2.0, endpoints=60, kills=1)

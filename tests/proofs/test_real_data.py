@@ -43,6 +43,7 @@ lease_margin_ms = 500
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_a_short_run_of_the_proof(tmp_path: Path) -> None:
     """An import loses and duplicates nothing, despite kill -9 of the leader and of another node."""
     console = Console()

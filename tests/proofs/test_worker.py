@@ -10,6 +10,7 @@ from proofs.worker import prove
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_healthy_jobs_survive_harmful_ones(tmp_path: Path) -> None:
     """Each kind of harm occurs twice, in one round of faults."""
     outcome = await prove(tmp_path, 600, Bars(Console(), None))

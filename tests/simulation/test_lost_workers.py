@@ -10,6 +10,7 @@ from tests.simulation.mutants.liveness_mutants import losing
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("function", FUNCTIONS)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_job_continues(fault: str, function: str, monkeypatch: pytest.MonkeyPatch) -> None:

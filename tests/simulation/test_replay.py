@@ -29,6 +29,7 @@ def fingerprints(folder: Path, clock_speed: int, runs: list[str]) -> dict[str, s
     return json.loads(subprocess.check_output(command, env=os.environ | variables))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "runs",
     [

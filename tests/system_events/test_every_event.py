@@ -28,6 +28,7 @@ HOLD_MS = 600_000  # longer than any test, so only a new policy ends the hold
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_every_handler_type_handles_every_event_type(tmp_path: Path) -> None:
     """Functions, commands and files get each event with its type, in order per key.
 
@@ -48,6 +49,7 @@ async def test_every_handler_type_handles_every_event_type(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_events_held_by_a_killed_leader_are_handled(tmp_path: Path) -> None:
     """Events of every type are applied but held when the leader dies.
 

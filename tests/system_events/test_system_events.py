@@ -65,6 +65,7 @@ async def written_until_snapshots(
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_a_cluster_reports_its_lifecycle_events(tmp_path: Path) -> None:
     """Starts, a crash, a recovery, snapshots and a stop are each reported once and correctly."""
     async with stable_leader(RealCluster(tmp_path, settings=SMALL_LOG)) as cluster:

@@ -113,6 +113,7 @@ async def check_failover(project: Path, folder: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_the_packed_client_works_against_real_nodes(tmp_path: Path) -> None:
     """It is one test, because each pytest worker would build the package again."""
     project = install(tmp_path)

@@ -213,6 +213,7 @@ def fuzz_socket(live: LiveGateway, mutator: Mutator, authorization: str) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", SEEDS)
 def test_hostile_requests_are_refused_without_harm(tmp_path: Path, seed: int) -> None:
     """The routes come from the route table, so a new one is covered without a change here."""

@@ -100,6 +100,7 @@ def compare(seeds: range, etcd_port: int, tremula_port: int, seen: Counter[str])
             Comparison(seed, etcd, tremula, seen).run()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "seeds",
     [pytest.param("0:6", marks=pytest.mark.slow), pytest.param("6:206", marks=pytest.mark.full)],

@@ -149,6 +149,7 @@ def test_each_setting_has_a_change() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @each_way
 async def test_deploy_and_rollback_on_nodes(tmp_path: Path, ways: tuple[str, str]) -> None:
     """Each event is handled once and in order, by code that has declared it."""
@@ -168,6 +169,7 @@ async def test_deploy_and_rollback_on_nodes(tmp_path: Path, ways: tuple[str, str
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @each_way
 async def test_deploy_and_rollback_in_workers(tmp_path: Path, ways: tuple[str, str]) -> None:
     """The same holds for all settings that apply to a worker."""

@@ -103,6 +103,7 @@ async def wait_for_a_hook_on_keys(client: Client, key: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "path",
     [

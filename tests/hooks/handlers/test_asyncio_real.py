@@ -83,6 +83,7 @@ TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_handlers_share_a_pool_until_a_reload_or_stop(
     tmp_path: Path, postgres_url: str
 ) -> None:

@@ -94,6 +94,7 @@ def run(seed: int, place: str, local_reads: str, monkeypatch: pytest.MonkeyPatch
     assert model.reads > 10
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(
     ("place", "local_reads"), [("node", "true"), ("worker", "true"), ("worker", "false")]
@@ -105,6 +106,7 @@ def test_no_read_is_stale(
     run(seed, place, local_reads, monkeypatch)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("mutant", "local_reads"),
     [

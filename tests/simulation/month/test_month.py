@@ -39,6 +39,7 @@ def on_trio(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("defaults", [pytest.param("", marks=pytest.mark.full), "0.9"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_nothing_waits_unseen(seed: int, defaults: str, monkeypatch: pytest.MonkeyPatch) -> None:

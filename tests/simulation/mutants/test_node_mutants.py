@@ -88,6 +88,7 @@ def test_a_planted_bug_fits_the_code(mutant: Mutant, monkeypatch: pytest.MonkeyP
     mutant.plant(monkeypatch)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mutant", list(with_tiers(ALL)), ids=str)
 def test_a_planted_bug_is_caught(mutant: Mutant) -> None:
     """The intended check fails in the recorded run, or within `SEEDS_MAX` seeds."""

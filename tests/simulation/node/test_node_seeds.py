@@ -14,6 +14,7 @@ from tests.harness.paths import ROOT
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_seed_is_clean() -> None:
     """Linearizable, nothing acknowledged lost, one event per change, one state, live again."""
     world = World(1, 3, options=replace(World(1, 3).options, safety_s=3.0))  # CI runs all of it

@@ -245,6 +245,7 @@ def test_expensive_request_does_not_stall_the_nodes() -> None:
     Scripted(send_expensive_txn).run()
 
 
+@pytest.mark.costly
 def test_the_simulated_clock_counts_what_a_request_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the row limit the same run fails and names the slow entry."""
     monkeypatch.setattr(transactions, "TXN_ROWS_MAX", INTEGER_MAX)

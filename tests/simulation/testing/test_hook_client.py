@@ -11,6 +11,7 @@ ORDERS = [f"order-{number}" for number in range(5)]
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(8))
 def test_an_async_handler_reaches_its_simulated_node(seed: int) -> None:
     """Under faults, each write has its event as the cause.

@@ -44,6 +44,7 @@ QUIET: dict[str, object] = {"deliver": nothing, "call": nothing}
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_the_example_is_found_and_replays_from_the_printed_line() -> None:
     """The default seeds find the bug, and the printed command replays the same run under a
     different hash seed."""
@@ -62,6 +63,7 @@ def test_the_example_is_found_and_replays_from_the_printed_line() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_the_fixed_example_passes_under_seeds_that_break_the_other() -> None:
     """The idempotency key fixes the example."""
     code, output = run_pytest(EXAMPLES, f"test_payments.py::{FIXED}", "--tremula-seeds", "3:9")
@@ -93,6 +95,7 @@ def test_bad_options_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_folders_of_the_user_may_have_the_names_of_our_packages(tmp_path: Path) -> None:
     """The plugin loads in every pytest run, so it must not shadow a user's `simulation` package.
 
@@ -151,6 +154,7 @@ def test_other_parameters_stay_in_the_replay_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_seeds_are_spread_over_workers(tmp_path: Path) -> None:
     """With pytest-xdist each seed is still a test, and a failure prints its replay command."""
     (tmp_path / "test_it.py").write_text(

@@ -52,6 +52,7 @@ class AsyncioWorkflows(Workflows):
         registry.add(program_step)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "seed",
     [pytest.param(n, marks=pytest.mark.slow if n < 2 else pytest.mark.full) for n in range(12)],

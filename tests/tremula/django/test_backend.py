@@ -35,6 +35,7 @@ async def run_contract(python: str | Path, folder: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_the_installed_django(tmp_path: Path) -> None:
     """The development environment has Django 6, with its own tasks framework."""
     await run_contract(sys.executable, tmp_path)

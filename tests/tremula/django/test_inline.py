@@ -9,6 +9,7 @@ from tests.harness.pytest_process import run_pytest
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_tasks_without_a_node(tmp_path: Path) -> None:
     """Eager tasks, tasks that wait for a commit, and periodic ones in the fake."""
     copy(Path(__file__).with_name("inline.py"), tmp_path)

@@ -16,6 +16,7 @@ from tremula.testing import LocalCluster
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.costly
 def test_a_project_with_django_and_xdist(tmp_path: Path) -> None:
     """It uses the fixtures, the marker, and a module called `hooks`."""
     project = copytree(Path(__file__).with_name("project"), tmp_path / "project")

@@ -99,6 +99,7 @@ def work(name):
 """
 
 
+@pytest.mark.costly
 def test_forks_share_files_and_folders(app: App, tmp_path: Path) -> None:
     """A crash loses no earlier job's rows, and no job inherits an alarm."""
     worker = app.start(SHAREABLE, "--max-jobs=2")
@@ -173,6 +174,7 @@ def work(name):
 """
 
 
+@pytest.mark.costly
 def test_threads_and_compressed_files_are_finished(app: App, tmp_path: Path) -> None:
     """The processes before and after a reload each add a whole stream."""
     worker = app.start(BACKGROUND)
@@ -237,6 +239,7 @@ def work(name):
 """
 
 
+@pytest.mark.costly
 def test_fixed_paths_are_removed_only_when_the_worker_stops(app: App, tmp_path: Path) -> None:
     """The rest of an exit function still runs in a process that is replaced."""
     worker = app.start(FIXED_PATHS, "--max-jobs=2")

@@ -117,6 +117,7 @@ def test_the_work_of_a_killed_worker_continues(
     until_sync(lambda: len(records_in(tmp_path)) == 1)
 
 
+@pytest.mark.costly
 def test_an_event_that_kills_its_workers_ends_as_a_dead_letter(
     start: Start, client: Client, tmp_path: Path, name: str
 ) -> None:

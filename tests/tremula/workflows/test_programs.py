@@ -39,6 +39,7 @@ async def problems_by_seed(
     return dict(json.loads(done.stdout))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("runtime", "count"),
     [

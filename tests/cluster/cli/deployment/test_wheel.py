@@ -38,6 +38,7 @@ def unprivileged(python: Path) -> dict[str, Any]:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_six_commands(folder: Path) -> None:
     """The commands run as an unprivileged user, without waiting for each other. The HTTP API and
     the manual then work too."""

@@ -122,6 +122,7 @@ def test_a_new_data_directory_is_ignored_by_git(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.usefixtures("only_dev_cluster")
 def test_a_command_runs_against_a_temporary_tls_cluster(tmp_path: Path) -> None:
     """`cluster dev --tls -- COMMAND` runs the command, stops, and returns its exit code.
@@ -148,6 +149,7 @@ def test_a_command_runs_against_a_temporary_tls_cluster(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_dev_is_found_follows_events_and_stops_on_sigint(tmp_path: Path) -> None:
     """Other commands find the cluster, its output shows events, and SIGINT stops everything."""
@@ -195,6 +197,7 @@ IN_A_TERMINAL = (sys.executable, "-c", SPAWN)
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.usefixtures("only_dev_cluster")
 @pytest.mark.parametrize("terminal", [(), IN_A_TERMINAL], ids=["itself", "its terminal"])
 async def test_nodes_stop_when_dev_is_killed(tmp_path: Path, terminal: tuple[str, ...]) -> None:

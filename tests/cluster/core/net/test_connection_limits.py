@@ -36,6 +36,7 @@ def many_descriptors() -> Iterator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
+@pytest.mark.costly
 def test_defaults_serve_three_api_servers_with_2000_crds(tmp_path: Path) -> None:
     """Each connection has a watch, and all have one address and one identity."""
     with live_port(tmp_path) as port, ExitStack() as stack:

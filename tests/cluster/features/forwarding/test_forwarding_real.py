@@ -27,6 +27,7 @@ target_cluster = "{target}"
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_two_clusters_have_each_event_once(tmp_path: Path) -> None:
     """Despite a leader kill on each side, no event is lost, duplicated or forwarded in a loop."""
     east = RealCluster(tmp_path / "east")
@@ -135,6 +136,7 @@ mode = "hash"
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_keys_are_mirrored_both_ways(tmp_path: Path) -> None:
     """Existing keys and later writes on either side are mirrored while a node is killed.
 

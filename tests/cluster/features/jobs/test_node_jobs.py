@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 ORDERS = [f"order-{number}" for number in range(8)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(6))
 def test_each_event_is_exactly_one_job(seed: int) -> None:
     """Under faults each event becomes exactly one job, whose handler sees the original event."""
@@ -61,6 +62,7 @@ def test_handler_runs_the_jobs_of_a_queue(seed: int) -> None:
     SimulatedCluster(seed).run(scenario, hooks=[job_hooks])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(2))
 def test_a_node_that_is_cut_off_stops_its_job_before_another_begins(seed: int) -> None:
     """A partitioned node stops its job, because another node may be about to claim it."""
@@ -82,6 +84,7 @@ def test_a_node_that_is_cut_off_stops_its_job_before_another_begins(seed: int) -
     SimulatedCluster(seed).run(scenario, hooks=[job_hooks])
 
 
+@pytest.mark.costly
 def test_a_node_that_stops_hands_its_job_back() -> None:
     """A job that outlasts the drain restarts on another node without using up an attempt."""
 

@@ -62,6 +62,7 @@ async def until_trace(collector: Receiver, place: str) -> dict[str, ExportedSpan
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_each_listed_span_is_exported_wherever_its_code_runs(tmp_path: Path) -> None:
     """Only the variables are needed. A program that has set up an SDK keeps its own spans."""
     port = free_ports().client

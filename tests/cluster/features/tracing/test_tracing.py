@@ -81,6 +81,7 @@ async def sent_traceparent(receiver: Receiver, topic: str, trace_id: str = "") -
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_one_trace_reaches_from_the_request_to_the_webhook(tmp_path: Path) -> None:
     """Each span has its cause as parent, an unsampled trace has no spans, and none has a value."""
     port = free_ports().client

@@ -45,6 +45,7 @@ async def decide(client: TrioClient) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("rule", "total"),
     [

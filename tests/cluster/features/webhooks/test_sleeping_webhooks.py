@@ -149,6 +149,7 @@ async def test_a_receivers_pause_does_not_pass_to_the_first_url(
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_a_paused_node_takes_no_events_from_one_that_can_send(tmp_path: Path) -> None:
     """The paused node loses its session, and returns while the webhook is busy."""
     settings = OPENED + "[limits.hooks]\nwebhook_idle_ms = 1000\nmember_ttl_ms = 3000\n"

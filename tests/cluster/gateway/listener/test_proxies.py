@@ -145,6 +145,7 @@ def test_a_proxy_is_transparent(name: str, prefix: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("name", AROUND)
 def test_the_dashboard_stays_under_its_prefix(name: str, tmp_path: Path) -> None:
     """So do its redirects, its WebSocket, its links, the manual and the API reference."""

@@ -90,6 +90,7 @@ def test_the_document_is_valid() -> None:
     assert len(operations) == len(set(operations)) == len(ROUTES)
 
 
+@pytest.mark.costly
 def test_the_gateway_conforms_to_the_document(api: Api, token: str) -> None:
     """Valid and invalid requests cause no server error and no undocumented status, type or field,
     and invalid ones are refused."""

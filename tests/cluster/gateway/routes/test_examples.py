@@ -28,6 +28,7 @@ def test_every_route_has_an_example() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 async def test_every_route_works_before_and_after_the_leader_dies(tmp_path: Path) -> None:
     """The test does not wait for the election, so the first requests after the kill find no

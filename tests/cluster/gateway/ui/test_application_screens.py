@@ -217,6 +217,7 @@ def check_grants(shop: Dashboard) -> None:
     assert [each for each in page.failed_requests if "status of 403" in each] == []
 
 
+@pytest.mark.costly
 def test_the_map_leads_to_a_hook_and_to_the_story_of_a_key(shop: Dashboard) -> None:
     """A conflict is not shown as a failure, and a narrow token sees only its part."""
     options = ("--topic", "seats.reserve", "--key", "A-1", "--timeout", f"{TIMEOUT_S:g}s")

@@ -197,6 +197,7 @@ def test_the_reference_works_offline(browser: Page) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_every_screen_works_and_survives_a_leader_failure(
     tmp_path: Path, browser: Page
 ) -> None:

@@ -160,6 +160,7 @@ def test_refusals_retries_and_compensation_are_marked(live: LiveGateway, browser
         assert re.search(f"^{row}$", shown, re.MULTILINE), shown
 
 
+@pytest.mark.costly
 def test_uneventful_steps_are_folded(live: LiveGateway, browser: Page) -> None:
     """The journal has two pages. The retried step stays visible, and each other can be reached."""
     handle = live.client.start_workflow("imports/load", 1_010)

@@ -67,6 +67,7 @@ def test_few_grants_show_what_they_allow(guarded: DashboardWithTokens) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_no_role_sends_a_request_that_it_may_not_make(guarded: DashboardWithTokens) -> None:
     """Every screen shows content, and the nodes refuse no request."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page

@@ -22,6 +22,7 @@ def test_the_transcript_has_every_scenario() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda each: each.name)
 def test_a_scenario_ends_as_in_the_transcript(scenario: Scenario) -> None:
     """Changes elsewhere shift the simulator's random delays, so the figures may differ a little."""

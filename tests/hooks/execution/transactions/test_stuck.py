@@ -73,6 +73,7 @@ async def warnings(client: Client) -> list[str]:
     return [each["detail"] for each in found if each["check"] == "transactions"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("source", STARTS)
 def test_stuck_transactions_hold_neither_keys_nor_slots(source: str) -> None:
     """There are more of them than slots. They commit once their key is quiet."""

@@ -47,6 +47,7 @@ def run(seed: int, *workloads: str) -> World:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(3))
 def test_a_seed_is_clean(seed: int) -> None:
     """Each workload's checks pass, and some of its requests succeed."""
@@ -107,6 +108,7 @@ def batch_revision_is_off_by_one(patch: Patch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "plant"),
     [

@@ -69,6 +69,7 @@ def stored_sources(cluster: LocalCluster, revisions: list[int]) -> list[str | No
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("in_worker", [False, True])
 def test_finite_chains_reach_their_end(in_worker: bool) -> None:
     """A declared limit, a redrive and a delay each allow that. Every write has its source."""

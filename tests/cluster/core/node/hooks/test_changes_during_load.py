@@ -101,6 +101,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write("hooks.d/table.toml", TABLE)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_first", [True, False])
 @pytest.mark.parametrize(
     ("change", "expected"),

@@ -84,6 +84,7 @@ async def logged(cluster: RealCluster, label: str, what: str, times: int = 1) ->
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_a_changed_module_reloads_under_load_and_nothing_runs_twice(tmp_path: Path) -> None:
     """Three nodes detect the change and continue with the new code."""
     write_module(tmp_path, "first")

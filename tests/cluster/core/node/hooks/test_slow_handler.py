@@ -122,6 +122,7 @@ async def _until_lag(client: Client, lag: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_a_slow_handler_lags_without_slowing_writes(tmp_path: Path) -> None:
     """The write rate stays the same, the reported lag grows and is worked off, and every event is
     handled once, in order per key."""
