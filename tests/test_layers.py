@@ -130,7 +130,7 @@ READS_ENVIRONMENT = (
     "tremula/runtime/compat/child_processes.py",  # passes it on to the children of a hook
     "tremula/testing/",
     "tremula/runtime/project.py",
-    "tremula/defaults.py",  # those settings, of which every client obeys `strict`
+    "tremula/values/hazards.py",  # `strict`, which every client obeys
     "tremula/runtime/loading/saved_code.py",  # a descriptor from the parent process
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",

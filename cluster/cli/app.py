@@ -54,7 +54,7 @@ class _Commands(LazyGroup):
         "erase": ("maintenance.erasure", "Erase past values from all nodes."),
         "node": ("nodes.commands", "Start, verify or recover a node."),
         "gateway": ("nodes.gateway", "Serve the HTTP API and the dashboard."),
-        "config": ("nodes.configuration", "Validate configuration files, and show defaults."),
+        "config": ("nodes.configuration", "Validate configuration files."),
         "member": ("members.commands", "Manage cluster membership."),
         "leader": ("members.commands", "Transfer leadership."),
         "upgrade": ("members.upgrade", "Show and confirm an upgrade's data format."),

@@ -27,8 +27,8 @@ A node reads one TOML file. `cluster config check FILE` reports all of its probl
   without quotes, and other values as TOML. A key of a nested section is
   `TREMULA__HOOKS__WEBHOOKS__OPEN_NETWORKS`.
 - **`include = "hooks.toml"`**, before all sections, adds the sections of another file.
-- **`defaults`, the options that it selects, `loop`, `isolation` and `preload`** may also stand
-  before all sections. The same keys in `[hooks]` win.
+- **The [project settings](workers.md#project-settings)**, such as `loop`, may also stand before
+  all sections. The same keys in `[hooks]` win.
 - **Ranges** of handler keys are those under the default `[limits.hooks]`.
 - **A key that is not listed here** may be an [older form](older-forms.md).
 """

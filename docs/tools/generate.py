@@ -33,7 +33,6 @@ RENDERERS: dict[str, Callable[[], str]] = {
     "limits": partial(render_limits, internal=False),
     "internal-constants": partial(render_limits, internal=True),
     "longest-waits": sections.render_longest_waits,
-    "defaults": sections.render_defaults,
     "job-states": sections.render_job_states,
     **measurements.renderers(),
     **{

@@ -123,7 +123,6 @@ nav:
           - reference/celery.md
           - reference/live-output.md
           - reference/workflows.md
-          - reference/defaults.md
           - reference/hazards.md
           - reference/values.md
       - Rules for clients:

@@ -18,7 +18,6 @@ from simulation.node.workloads.liveness.bounds import (
     SUSPECTED_S,
     Delay,
 )
-from tremula.defaults import OPTIONS, VERSIONS, variable_of
 from tremula.errors import REGISTRY, TremulaError, field_names
 from tremula.events import calls
 from tremula.events.catalogue import CATALOGUE
@@ -156,15 +155,3 @@ def render_job_states() -> str:
         for before, after, reason in TRANSITIONS
     ]
     return table(("From", "To", "When"), rows)
-
-
-def render_defaults() -> str:
-    """Return the table of the options that `defaults` selects."""
-    lines = [
-        f'| Option | Decides | Without `defaults` | With `"{VERSIONS[-1]}"` |',
-        "|---|---|---|---|",
-    ]
-    for name, option in OPTIONS.items():
-        names = f"`{name}`, `{variable_of(name)}`"
-        lines.append(f"| {names} | {option.meaning} | {option.plain} | {option.recommended} |")
-    return "\n".join(lines)

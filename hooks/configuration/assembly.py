@@ -31,6 +31,7 @@ from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.events.topics import closest
 from tremula.jobs.definition import Policy, with_keep
+from tremula.runtime import project
 from tremula.runtime.loading.registry import RegisteredFunction
 from tremula.runtime.loading.sources import ENTRY_POINT
 
@@ -205,7 +206,7 @@ def assemble(
         found = [*unread, *found[len(problems) :]]
     declared: dict[str | None, Policy] = {None: Policy()}
     declared |= {each.handler_id: Policy(*each.policy) for each in functions}
-    policies = with_keep(declared, variables or {})
+    policies = with_keep(declared, project.keep(variables or {}))
     handlers = tuple(_with_job_defaults(each.handler, policies) for each in candidates)
     return Assembly(handlers, tuple(found), schedules)
 

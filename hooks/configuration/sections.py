@@ -27,13 +27,11 @@ from hooks.configuration.tables import TableReader, parser, setting
 from hooks.configuration.terms import Path
 from hooks.configuration.vetoes import VETOES, DeclaredVeto
 from hooks.outgoing.address_guard import networks
-from tremula.defaults import VERSIONS
 from tremula.events.catalogue import publish_problem
 from tremula.events.event import SYSTEM_TOPICS
 from tremula.events.topics import Pattern, compiled, is_reserved, split_patterns
 from tremula.limits.events import ASYNC_CONCURRENCY_MAX
-from tremula.runtime.project import SETTINGS, Isolation, Loop, Runtime, validate
-from tremula.values.hazards import STRICT_VERSIONS
+from tremula.runtime.project import SETTINGS, Isolation, Loop, validate
 
 SHELL_PROGRAM: Final = "sh"  # runs commands that have shell = true
 
@@ -65,10 +63,10 @@ def _entry_points(value: object, reader: TableReader) -> object:
     return strings.parse(value, reader) or False
 
 
-@parser('boolean or "0.9"')
+@parser("boolean")
 def _strict(value: object, reader: TableReader) -> object:
-    if not isinstance(value, bool) and value not in STRICT_VERSIONS:
-        raise ValueError(expected('true, false or "0.9"', value))
+    if not isinstance(value, bool) and value != "0.9":
+        raise ValueError(expected("true or false", value))
     return value
 
 
@@ -144,30 +142,17 @@ class HooksConfig:
         False,
         "Entry points of the group `tremula.hooks` to load: `true` for all, or their names.",
     )
-    defaults: str | None = setting(
-        choice(VERSIONS),
-        None,
-        'With "0.9", several of the next keys have their [recommended values](defaults.md) unless'
-        " you set them. By default it is `TREMULA_DEFAULTS`.",
-    )
-    runtime: Runtime | None = setting(
-        choice(get_args(Runtime)),
-        None,
-        'With "declared", Python code runs as the next three keys and its decorators say, or else'
-        " with the plain defaults. Otherwise whatever is not declared is"
-        " [guessed](guessed-runtime.md). By default it is `TREMULA_RUNTIME`.",
-    )
     loop: Loop | None = setting(
         choice(get_args(Loop)),
         None,
         "The event loop for async functions that do not set `loop=`. By default it is"
-        " `TREMULA_LOOP`, and the plain default is asyncio.",
+        " `TREMULA_LOOP`, or else asyncio.",
     )
     isolation: Isolation | None = setting(
         choice(get_args(Isolation)),
         None,
         "[The process](processes.md) for jobs that do not set `isolation=`. By"
-        ' default it is `TREMULA_ISOLATION`, and the plain default is "process".',
+        ' default it is `TREMULA_ISOLATION`, or else "process".',
     )
     preload: bool | None = setting(
         boolean,
@@ -178,38 +163,40 @@ class HooksConfig:
     strict: bool | str | None = setting(
         _strict,
         None,
-        'Make [hazards](hazards.md) errors: all with "0.9", and those of version 0.8 with `true`.'
-        " By default it is `TREMULA_STRICT`, or else `false`.",
+        "With `false`, [hazards](hazards.md) only warn. By default it is `TREMULA_STRICT`, or else"
+        ' `true`, which can also be written as "0.9".',
     )
     retry_after_cleanup: bool | None = setting(
         boolean,
         None,
         "Let a workflow's run continue although it has cleaned up after an exception outside a"
-        " step. By default it is `TREMULA_RETRY_AFTER_CLEANUP`, or else `true`.",
+        " step. By default it is `TREMULA_RETRY_AFTER_CLEANUP`, or else `false`.",
     )
     async_concurrency: int | None = setting(
         integer(1, ASYNC_CONCURRENCY_MAX),
         None,
         "This node's limit on concurrent async jobs and runs of a queue. By default it is"
-        " `TREMULA_ASYNC_CONCURRENCY`, or else only each handler's `concurrency` limits them.",
+        " `TREMULA_ASYNC_CONCURRENCY`, or else 100 for functions without their own `concurrency`.",
     )
     local_reads: bool | None = setting(
         boolean,
         None,
         "Let a hook's store [read the node's own state](hook-semantics.md#local-reads), without a"
-        " quorum. By default it is `TREMULA_LOCAL_READS`, or else `false`.",
+        " quorum. By default it is `TREMULA_LOCAL_READS`, or else `true`.",
     )
     keep_runs: str | None = setting(
         string.checked(partial(validate, "keep_runs")),
         None,
         "How long a finished run [is kept](finished-jobs.md) if its workflow sets no `keep`."
-        " By default it is `TREMULA_KEEP_RUNS`, or else its queue's `keep`.",
+        " By default it is `TREMULA_KEEP_RUNS`, or else 30 days.",
     )
     keep_jobs: str | None = setting(
         string.checked(partial(validate, "keep_jobs")),
         None,
-        "The same for other jobs. By default it is `TREMULA_KEEP_JOBS`.",
+        "The same for other jobs. By default it is `TREMULA_KEEP_JOBS`, or else one day.",
     )
+    defaults: str | None = setting(choice(SETTINGS["defaults"].choices), None, "Has no effect.")
+    runtime: str | None = setting(choice(SETTINGS["runtime"].choices), None, "Has no effect.")
     required: bool = setting(
         boolean,
         False,

@@ -22,7 +22,7 @@ def with_async_limits(
 ) -> tuple[HandlerDefinition, ...]:
     """Give the limit to the handlers of async job functions, which are named by their ids.
 
-    The value that `defaults` selects yields to a handler's own `concurrency`, and to the node's
+    The setting's default yields to a handler's own `concurrency`, and to the node's
     `attempts_in_flight_max`. Raises ValueError for an invalid variable.
     """
     value = setting(OPTION, environment) if async_functions else None

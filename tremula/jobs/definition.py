@@ -14,14 +14,13 @@ from functools import cached_property, lru_cache
 from types import MethodType
 from typing import Any, Final, NamedTuple, TypeVar
 
-from tremula.defaults import look_up
 from tremula.jobs.arguments import Arguments
 from tremula.jobs.backoff import own_backoff
 from tremula.jobs.functions import DEFINITION, WORKFLOW
 from tremula.jobs.options import check_default_options, merge_job_options, parse_job_options
 from tremula.jobs.parameters import is_decorated
 from tremula.jobs.periodic import NO_SCHEDULES, Schedule, Schedules, encode_schedules
-from tremula.jobs.retention import KEEP, parse_keep
+from tremula.jobs.retention import KEEP, ProjectKeep
 from tremula.jobs.routes import is_pattern
 
 Key = TypeVar("Key")
@@ -99,18 +98,15 @@ def parse_policy(options: Mapping[str, Any]) -> Policy:
     )
 
 
-def with_keep(policies: Mapping[Key, Policy], environment: Mapping[str, str]) -> dict[Key, Policy]:
+def with_keep(policies: Mapping[Key, Policy], of_project: ProjectKeep) -> dict[Key, Policy]:
     """Add each function's own `keep`, or else the project's, to the options that it registers."""
-    return {name: _with_keep(policy, environment) for name, policy in policies.items()}
+    return {name: _with_keep(policy, of_project) for name, policy in policies.items()}
 
 
-def _with_keep(policy: Policy, environment: Mapping[str, str]) -> Policy:
+def _with_keep(policy: Policy, of_project: ProjectKeep) -> Policy:
     keep_ms = policy.keep_ms
     if keep_ms is None:
-        name = "keep_runs" if policy.is_workflow else "keep_jobs"
-        keep_ms = parse_keep(look_up(name, environment), name)
-    if keep_ms is None:
-        return policy
+        keep_ms = of_project.runs_ms if policy.is_workflow else of_project.jobs_ms
     options = {**json.loads(policy.defaults), KEEP: keep_ms}
     return policy._replace(defaults=json.dumps(options, sort_keys=True))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tremula.limits.events import JOB_KEEP_MS_MAX
 from tremula.values.units import Duration, format_duration, in_ms
@@ -18,6 +18,13 @@ _RUN_WINDOW_MS: Final = 86_400_000
 WINDOW_HEADER: Final = "workflow-unique"
 """Marks a run whose `unique` was chosen, but equals the default that every client sends."""
 EXPLICIT_WINDOW: Final = "has_explicit_unique"  # the same mark in the stored policy
+
+
+class ProjectKeep(NamedTuple):
+    """The settings `keep_runs` and `keep_jobs`."""
+
+    runs_ms: int | None
+    jobs_ms: int | None
 
 
 def parse_keep(keep: Duration | None, name: str = "keep") -> int | None:

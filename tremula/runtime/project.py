@@ -7,29 +7,38 @@ import os
 from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal, NamedTuple, get_args
 
-from tremula import defaults
-from tremula.jobs.retention import parse_keep
+from tremula.jobs.retention import ProjectKeep, parse_keep
 from tremula.limits.events import ASYNC_CONCURRENCY_MAX
-from tremula.values import hazards
 
-Runtime = Literal["declared", "guessed"]
 Loop = Literal["asyncio", "trio"]
 Isolation = Literal["process", "shared", "none"]
 
-SETTINGS: Final[Mapping[str, Collection[str]]] = {
-    "defaults": defaults.VERSIONS,
-    "runtime": get_args(Runtime),
-    "loop": get_args(Loop),
-    "isolation": get_args(Isolation),
-    "preload": ("true", "false"),
-    "strict": ("true", "false", *hazards.STRICT_VERSIONS),
-    "retry_after_cleanup": ("true", "false"),
-    "async_concurrency": frozenset(map(str, range(1, ASYNC_CONCURRENCY_MAX + 1))),
-    "local_reads": ("true", "false"),
-    "keep_runs": (),
-    "keep_jobs": (),
+_BOOLEANS: Final = ("true", "false")
+_CONCURRENCIES: Final = frozenset(map(str, range(1, ASYNC_CONCURRENCY_MAX + 1)))
+
+
+class Setting(NamedTuple):
+    """A key of `[hooks]` that is also an environment variable."""
+
+    variable: str
+    choices: Collection[str]  # none for a duration
+    default: str | None = None  # without one, the code that reads it decides
+
+
+SETTINGS: Final = {
+    "loop": Setting("TREMULA_LOOP", get_args(Loop)),
+    "isolation": Setting("TREMULA_ISOLATION", get_args(Isolation)),
+    "preload": Setting("TREMULA_PRELOAD", _BOOLEANS),
+    "strict": Setting("TREMULA_STRICT", (*_BOOLEANS, "0.9")),
+    "retry_after_cleanup": Setting("TREMULA_RETRY_AFTER_CLEANUP", _BOOLEANS, "false"),
+    "async_concurrency": Setting("TREMULA_ASYNC_CONCURRENCY", _CONCURRENCIES, "100"),
+    "local_reads": Setting("TREMULA_LOCAL_READS", _BOOLEANS, "true"),
+    "keep_runs": Setting("TREMULA_KEEP_RUNS", (), "30d"),
+    "keep_jobs": Setting("TREMULA_KEEP_JOBS", (), "1d"),
+    # These select nothing. Any other value would ask for a behaviour that does not exist.
+    "defaults": Setting("TREMULA_DEFAULTS", ("0.9",)),
+    "runtime": Setting("TREMULA_RUNTIME", ("declared",)),
 }
-"""The values of each of these keys of `[hooks]`. Those without any are durations."""
 
 BY_FUNCTION: Final = "declared by the function"
 BY_PROJECT: Final = "declared by the project"
@@ -46,16 +55,17 @@ class Decision(NamedTuple):
 
 
 def setting(name: str, environment: Mapping[str, str] = os.environ) -> str | None:
-    """Return one of SETTINGS, or None if neither it nor `defaults` is set. Raises ValueError."""
-    value = defaults.look_up(name, environment)
+    """Return one of SETTINGS, or its default. Raises ValueError."""
+    variable, _, default = SETTINGS[name]
+    value = environment.get(variable) or default
     if problem := validate(name, value):
-        raise ValueError(f'{defaults.variable_of(name)}: {problem}, got "{value}"')
+        raise ValueError(f'{variable}: {problem}, got "{value}"')
     return value
 
 
 def validate(name: str, value: object) -> str | None:
     """Return why a value is invalid for one of SETTINGS, or None."""
-    choices = SETTINGS[name]
+    choices = SETTINGS[name].choices
     if value is None or value in choices:
         return None
     if not choices:
@@ -77,11 +87,19 @@ def check_settings() -> None:
 
 def is_declared() -> bool:
     """Return whether the plain defaults replace all guesses."""
-    return setting("runtime") == "declared"
+    return True
 
 
 def has_local_reads(environment: Mapping[str, str] = os.environ) -> bool:
     return setting("local_reads", environment) == "true"
+
+
+def keep(environment: Mapping[str, str]) -> ProjectKeep:
+    """Return for how long the finished work of a function without its own `keep` stays."""
+    return ProjectKeep(
+        runs_ms=parse_keep(setting("keep_runs", environment)),
+        jobs_ms=parse_keep(setting("keep_jobs", environment)),
+    )
 
 
 def guesses_preloading() -> bool:
@@ -90,12 +108,12 @@ def guesses_preloading() -> bool:
 
 def current_variables() -> dict[str, str]:
     """Return this process's variables for SETTINGS, which the user's modules may have set."""
-    names = map(defaults.variable_of, SETTINGS)
+    names = (each.variable for each in SETTINGS.values())
     return {name: os.environ[name] for name in names if name in os.environ}
 
 
 def to_variables(hooks: Mapping[str, object]) -> dict[str, str]:
     """Return the environment variables for the keys of a `[hooks]` table."""
     return {
-        defaults.variable_of(name): str(hooks[name]).lower() for name in SETTINGS if name in hooks
+        each.variable: str(hooks[name]).lower() for name, each in SETTINGS.items() if name in hooks
     }

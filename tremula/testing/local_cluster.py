@@ -36,7 +36,6 @@ from tremula.client.api.jobs.options import ONE_BY_DEFAULT, DefaultConcurrency
 from tremula.client.api.jobs.work.starters import starters_of
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.connection.drivers.engine import now
-from tremula.defaults import OPTIONS, variable_of
 from tremula.errors import Closed
 from tremula.jobs.definition import JobDispatcher, is_job
 from tremula.runtime.interpreter.modules import OWN_PACKAGES
@@ -98,8 +97,8 @@ class LocalCluster:
             self._start_node(program, ports, [] if program else modules, config)
             self._wait_until(partial(_is_ready, ports["http"]), "the node")
             declared = _declarations(config)
-            for variable in _for_this_process(declared):
-                stack.enter_context(with_variable(variable, declared[variable]))
+            for variable, value in declared.items():  # jobs run in the test's own process
+                stack.enter_context(with_variable(variable, value))
             self.client: BlockingClient = stack.enter_context(open_client())
             """A blocking client for the test."""
             if program and modules:
@@ -302,17 +301,6 @@ def _declarations(config: str) -> dict[str, str]:
     except tomllib.TOMLDecodeError:  # the node also reads TOML 1.1, and tomllib may not
         return {}
     return to_variables({**table, **table.get("hooks", {})})
-
-
-def _for_this_process(declared: dict[str, str]) -> set[str]:
-    """Return the variables that also apply to the functions which run in the test's process.
-
-    `runtime` does only beside `defaults`, which it overrides. Released tests expect no more.
-    """
-    names = {"defaults", *OPTIONS}
-    if variable_of("defaults") not in declared:
-        names.remove("runtime")
-    return declared.keys() & map(variable_of, names)
 
 
 def _reserve_ports(stack: ExitStack, *names: str) -> dict[str, int]:

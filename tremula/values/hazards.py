@@ -8,19 +8,17 @@ docs/reference/hazards.md lists the kinds.
 from __future__ import annotations
 
 import logging
+import os
 from contextvars import ContextVar
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-STRICT_VERSIONS: Final = ("0.9",)  # values of `strict` that also refuse the kinds below
-_KINDS_SINCE_0_9: Final = frozenset({"continued_after_cleanup"})
-_OFF: Final = ("", "false", "0", "no", "off")  # only nodes and workers refuse other spellings
 CURRENT_CONTEXT: Final[ContextVar[Any]] = ContextVar("hook", default=None)
 """The `HookContext` of the running hook or job, if any. Its class is in a higher layer."""
 
 
 class HazardError(Exception):
-    """The code has done something that can give wrong data, and `strict` is set."""
+    """The code has done something that can give wrong data."""
 
     kind: str = ""  # as in the table of hazards
 
@@ -40,14 +38,14 @@ class Hazard(NamedTuple):
 
 
 def report(kind: str, message: str, *, detail: str = "", only_warns: bool = False) -> None:
-    """Report a hazard of the running code. Under `strict`, also raise HazardError."""
+    """Report a hazard of the running code. Also raise HazardError, unless `strict = false`."""
     hazard = Hazard(kind, message, detail)
     context = CURRENT_CONTEXT.get()
     if context is None:
         log_once(hazard)
     else:
         context._report_hazard(hazard)
-    if not only_warns and is_strict(kind):
+    if not only_warns and is_strict():
         error = HazardError(hazard.text)
         error.kind = kind
         raise error
@@ -62,20 +60,11 @@ def report_id_in_veto_rule() -> None:
     )
 
 
-def is_strict(kind: str = "") -> bool:
-    """Return whether `strict` makes a kind of hazard an error in the running code.
-
-    `strict = true` refuses only the kinds of 0.8, so that a program which has set it keeps working.
-    """
+def is_strict() -> bool:
+    """Return whether hazards are errors in the running code. Only `strict = false` says no."""
     context = CURRENT_CONTEXT.get()
     strict = None if context is None else context.usage.is_strict
-    if strict is None:
-        from tremula import defaults  # imports slow down short programs
-
-        strict = defaults.look_up("strict") or ""
-    if kind in _KINDS_SINCE_0_9:
-        return strict in STRICT_VERSIONS
-    return strict.lower() not in _OFF
+    return (strict or os.environ.get("TREMULA_STRICT")) != "false"
 
 
 def log_hazard(hazard: Hazard) -> None:

@@ -31,6 +31,7 @@ from tremula.client.api.jobs.work.async_slots import AsyncLimit
 from tremula.client.api.jobs.work.worker import Work
 from tremula.errors import TremulaError
 from tremula.jobs.definition import with_keep
+from tremula.runtime import project
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.decisions import preloading
 from tremula.runtime.loading.plans import describe_plans
@@ -296,8 +297,8 @@ class _Supervisor:
         if jobs_max := self._pool.async_concurrency:
             is_async = {name: route.is_async for name, route in routes.items()}
             async_limit = AsyncLimit(jobs_max, is_async)
-        variables = CodeDetails(*template.details).variables
-        worker.define(with_keep(policies, variables), self._deployment(template), async_limit)
+        keep = project.keep(CodeDetails(*template.details).variables)
+        worker.define(with_keep(policies, keep), self._deployment(template), async_limit)
 
     def _deployment(self, template: Template) -> Deployment:
         name = blake2b(repr(self._program.identity).encode(), digest_size=8).hexdigest()

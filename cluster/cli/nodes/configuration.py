@@ -1,4 +1,4 @@
-"""`cluster config`: validate a node's configuration file, and show the options that apply."""
+"""`cluster config`: validate a node's configuration file."""
 
 import os
 from collections.abc import Iterator
@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.console.outcome import Exit
 from cluster.cli.console.output import Output
 from cluster.core.config import ConfigError, NodeConfig, load
 from cluster.core.config.validate import validate_hooks
@@ -16,9 +16,7 @@ from cluster.core.system.terminal import count_of
 from cluster.features.backup.archive import read_passphrase
 from hooks.configuration.discovery import read_directory
 from hooks.handlers.requirements import missing_requirement
-from tremula.defaults import OPTIONS, variable_of
 from tremula.net.identity import CertificateError
-from tremula.runtime import project
 
 
 def _check(
@@ -85,42 +83,4 @@ def _describe_start(config: NodeConfig) -> str:
     return f"one of {count} initial voters" if count > 1 else "a single-node cluster"
 
 
-def _defaults(
-    out: Output,
-    file: Annotated[
-        Path | None, typer.Argument(help="A node's configuration file, whose keys apply too.")
-    ] = None,
-) -> None:
-    """Show the options that `defaults` selects, and their values in this environment."""
-    keys = {} if file is None else load(file, os.environ).hooks.declarations
-    environment = {**os.environ, **project.to_variables(keys)}
-    try:
-        version = project.setting("defaults", environment)
-        values = {name: project.setting(name, environment) for name in OPTIONS}
-    except ValueError as error:
-        raise Failure(str(error), code=Exit.USAGE) from None
-
-    def source_of(name: str) -> str | None:
-        if name in keys:
-            return "file"
-        if os.environ.get(variable_of(name)):
-            return variable_of(name)
-        return None if version is None else "defaults"
-
-    rows = [
-        {
-            "option": name,
-            "value": values[name] or option.plain,
-            "set_by": source_of(name),
-            "plain": option.plain,
-            "recommended": option.recommended,
-        }
-        for name, option in OPTIONS.items()
-    ]
-    out.show(
-        {"defaults": version, "options": rows},
-        lambda: out.table(list(rows[0]), [list(row.values()) for row in rows]),
-    )
-
-
-COMMANDS = {"config check": _check, "config defaults": _defaults}
+COMMANDS = {"config check": _check}

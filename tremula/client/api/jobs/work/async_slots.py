@@ -16,10 +16,9 @@ from collections.abc import Hashable, Mapping
 from typing import Final, NamedTuple
 
 from tremula.client.api.jobs.options import DefaultConcurrency
-from tremula.defaults import variable_of
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes
-from tremula.runtime.project import setting
+from tremula.runtime.project import SETTINGS, setting
 
 OPTION: Final = "async_concurrency"
 
@@ -32,14 +31,14 @@ class AsyncLimit(NamedTuple):
 
 
 def is_explicit(environment: Mapping[str, str]) -> bool:
-    """Return whether `async_concurrency` is set explicitly, and not only by `defaults`."""
-    return bool(environment.get(variable_of(OPTION)))
+    """Return whether `async_concurrency` is set, and does not just have its default."""
+    return bool(environment.get(SETTINGS[OPTION].variable))
 
 
 def async_concurrency(concurrency: int, environment: Mapping[str, str]) -> int | None:
     """Return a worker's limit for async jobs, or None if its `concurrency` applies to them too.
 
-    A `concurrency` that the user has chosen wins over the value that `defaults` selects.
+    A `concurrency` that the user has chosen wins over the default of `async_concurrency`.
     """
     value = setting(OPTION, environment)
     applies = isinstance(concurrency, DefaultConcurrency) or is_explicit(environment)

@@ -47,10 +47,10 @@ from tremula.client.connection.call import HAS_WRITTEN
 from tremula.errors import TremulaError, unwrap_single
 from tremula.jobs.definition import JobDispatcher, Policy, with_keep
 from tremula.jobs.states import NO_FUNCTION_NOTE, RESTART_NOTE, STUCK_NOTE
+from tremula.runtime import project
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
-from tremula.runtime.project import current_variables
 
 __all__ = ["Stopped", "Work", "on_stop_signal", "work"]
 
@@ -343,10 +343,11 @@ async def work(
             client, queue, how.get("worker"), concurrency=concurrency, isolates_suspects=True
         )
         worker = Work(jobs, executor, grace_s=grace_s, drain_s=grace_s)
-        async_limit, variables = None, current_variables()
+        async_limit, variables = None, project.current_variables()
         if jobs_max := async_concurrency(concurrency, variables):
             async_limit = AsyncLimit(jobs_max, is_async or executor.is_async)
-        worker.define(with_keep(policies or executor.policies, variables), async_limit=async_limit)
+        policies = with_keep(policies or executor.policies, project.keep(variables))
+        worker.define(policies, async_limit=async_limit)
         tasks = [partial(start_runs, client, each) for each in starters_of(executor.functions)]
         is_simulated = client.settings is None
         runs_callbacks = how.get("callbacks", True) and not is_simulated
