@@ -69,7 +69,7 @@ IO_MODULES = {
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
     "hooks/workers": "runner service survivors",
-    "tremula": "clocks defaults lazy_imports pytest_plugin",
+    "tremula": "clocks lazy_imports pytest_plugin",
     "tremula/records": "tuples",  # converts UUIDs
     "tremula/runtime/api": "context decorators key_reader",
     "tremula/runtime/loading": "saved_code worker_modules",
