@@ -61,6 +61,7 @@ from tremula.runtime.loading.worker_hooks import select_hooks
 from tremula.runtime.project import current_variables
 from tremula.runtime.tasks.asyncio_thread import AsyncioTask
 from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
+from tremula.values.hazards import refusal_behind
 from tremula.worker.program import WorkerProgram
 
 HAND_OVER_S: Final = 2
@@ -335,6 +336,8 @@ def _attempts_allowed(task: Any, job: JobContext, error: BaseException) -> int:
     By default that is one, as in Django. It is more with `retry_on`, for `Retry`, and for a
     database outage, which would otherwise fail the whole backlog.
     """
+    if refusal_behind(error):
+        return 1
     is_requested = any(isinstance(each, Retry) for each in errors_in(error))
     retry_on = None if is_requested else retry_on_of(task)
     if isinstance(error, GiveUp) or (retry_on is not None and not isinstance(error, retry_on)):

@@ -18,7 +18,7 @@ CURRENT_CONTEXT: Final[ContextVar[Any]] = ContextVar("hook", default=None)
 
 
 class HazardError(Exception):
-    """The code has done something that can give wrong data."""
+    """The code was about to do something that can give wrong data. It is not retried."""
 
     kind: str = ""  # as in the table of hazards
 
@@ -48,7 +48,28 @@ def report(kind: str, message: str, *, detail: str = "", only_warns: bool = Fals
     if not only_warns and is_strict():
         error = HazardError(hazard.text)
         error.kind = kind
+        if context is not None:
+            context._note_refusal(error)
         raise error
+
+
+def refusal_behind(error: BaseException | None) -> HazardError | None:
+    """Return the HazardError that an exception is, contains, or was raised for.
+
+    A retry would meet it again, so it ends the attempts however the code has wrapped it.
+    """
+    pending = [error]
+    seen: set[int] = set()
+    while pending:
+        each = pending.pop()
+        if isinstance(each, HazardError):
+            return each
+        if each is not None and id(each) not in seen:
+            seen.add(id(each))
+            pending += [each.__context__, each.__cause__]
+            if isinstance(each, BaseExceptionGroup):
+                pending += reversed(each.exceptions)
+    return None
 
 
 def report_id_in_veto_rule() -> None:

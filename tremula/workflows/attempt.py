@@ -29,6 +29,7 @@ from tremula.effects import Effect
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
 from tremula.requests import REQUESTS
+from tremula.runtime.api.context import Usage
 from tremula.runtime.api.exceptions import Refused, Snooze
 from tremula.runtime.calls.logs import CURRENT
 from tremula.runtime.tasks.span_relay import Relay
@@ -77,6 +78,7 @@ class RunAttempt:
         self.step_errors: dict[str, BaseException] = {}  # of the steps that have failed for good
         self.left_steps = LeftSteps(runtime, job_id)
         self.on_stop: list[Callable[[], None]] = []
+        self.usage = Usage()  # that of the job's context, if it has one
         self._warnings: set[str] = set()
         context = CURRENT.get()
         self._channel = None if context is None else context.job
@@ -111,6 +113,9 @@ class RunAttempt:
 
     def check(self) -> None:
         """Raise Suspended if the attempt has ended."""
+        # The journal does not record this error, so a handler of it must not start any cleanup.
+        if (refusal := self.usage.refusal) is not None:
+            raise self.give_up(f"HazardError: {refusal}", refusal)
         # A step may return because its worker has interrupted it. Not every worker can do that.
         was_stopped = getattr(self._channel, "was_stopped", False)
         if self.outcome is not None or was_stopped or self.runtime.is_worker_stopping():

@@ -54,6 +54,8 @@ async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) 
     attempt = RunAttempt(runtime, job.queue, job.job_id, context.fencing_token, context.traceparent)
     usage = context.usage if isinstance(context, HookContext) else Usage()  # or a plain `Job`
     usage.in_workflow = True
+    usage.refusal = None  # of middleware
+    attempt.usage = usage
     try:
         begun = job.begun or await attempt.send("workflow.begin")
         journal = Journal(attempt, begun, job.claimed_origin)

@@ -17,7 +17,7 @@ from tremula.runtime.api.context import ClientUnavailable, HookContext, report_c
 from tremula.runtime.api.store import Store
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.coroutines import finish
-from tremula.values.hazards import Hazard
+from tremula.values.hazards import Hazard, HazardError
 from tremula.values.read_sets import Read
 from tremula.workflows.runtimes.base import LoopRuntime, RunningStep, Runtime
 
@@ -40,6 +40,9 @@ class _StepHook:
         handler = self._job.handler
         name = f"{handler}/{getattr(function, '__name__', 'step')}"
         self._job.on_hazard(hazard._replace(handler=handler, function=name))
+
+    def _note_refusal(self, error: HazardError) -> None:
+        """Leave it to the step, which may handle it, because no replay runs a step again."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._job, name)

@@ -28,6 +28,7 @@ from tremula.runtime.tasks.callables import NotRun, is_async
 from tremula.runtime.tasks.span_relay import start_span
 from tremula.values import read_sets, zoned_json
 from tremula.values.encoding import shorten
+from tremula.values.hazards import HazardError, refusal_behind
 from tremula.workflows import declared_errors, fingerprints
 from tremula.workflows.attempt import REFUSALS, log
 from tremula.workflows.calls import JournaledCall
@@ -160,6 +161,10 @@ class StepCall(JournaledCall):
             start = await output.flush()
         except (Exception, SystemExit) as error:
             transaction.close([])
+            if refusal := refusal_behind(error):
+                if not await self._were_stale(transaction.reads):
+                    await self._end_run(refusal)
+                return
             declared = None if has_returned or running.should_stop else self._class_of(error)
             if isinstance(error, GiveUp | NotRun):
                 retry_ms = None
@@ -197,6 +202,17 @@ class StepCall(JournaledCall):
                 await self._record(error=f"GiveUp: the result cannot be stored: {error.message()}")
                 return
             await self._record(error=f"effects refused: {error.message()}", retry_ms=retry_ms)
+
+    async def _end_run(self, refusal: HazardError) -> None:
+        """Make the run dead, and leave the step ready for a retry with corrected code.
+
+        `StepFailed` would let the function compensate for a step whose work may have succeeded.
+        """
+        log.warning('step "%s" of run %d failed', self.name, self.attempt.job_id, exc_info=refusal)
+        error = _describe(refusal)
+        await self._record(error=error, retry_ms=0)
+        if not self.journal.entries[self.name].has_ended:  # or else the run was cancelled
+            raise self.attempt.give_up(f'"{self.name}" was refused: {error}', refusal)
 
     def _class_of(self, error: BaseException) -> type[Exception] | None:
         """Return the declared class of an exception from the step's function, if it has one."""

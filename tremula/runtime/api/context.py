@@ -28,7 +28,7 @@ from tremula.runtime.api.store import Store
 from tremula.runtime.tasks.callables import ON_ASYNCIO
 from tremula.runtime.tasks.causes import Cause, child_environment
 from tremula.values import hazards
-from tremula.values.hazards import Hazard
+from tremula.values.hazards import Hazard, HazardError
 
 if TYPE_CHECKING:
     import trio
@@ -96,6 +96,7 @@ class Usage:
     has_client = False
     client_reads = 0  # requests for keys, which no commit validates
     in_workflow = False  # the store belongs to its steps
+    refusal: HazardError | None = None  # of the function itself, and not of a step
     changes: tuple[Any, ...] = ()  # the arguments of a hook on keys
     continues_reset = False
     function: object = None  # the user's function, for reports
@@ -218,6 +219,9 @@ class HookContext:
         if not self.delivery.is_job:
             function = getattr(self.usage.function, "__name__", function)
         self.on_hazard(hazard._replace(handler=self.handler, function=function))
+
+    def _note_refusal(self, error: HazardError) -> None:
+        self.usage.refusal = error
 
     def _ordered_client(self) -> Any:
         """Return a client that first waits for the effects of the earlier events."""

@@ -1,9 +1,9 @@
 """Convert the exception of a hook or a job to an outcome.
 
 An outcome says how an attempt has ended. `failure_of` builds a `Failed` with the text to store, and
-with what the exception asks for: `GiveUp` and `Veto` prevent retries, while `Retry` and `TryAgain`
-may set the delay. `NotRun` means that the function has returned its work, such as a generator,
-instead of doing it.
+with what the exception asks for: `GiveUp`, `Veto` and `HazardError` prevent retries, while `Retry`
+and `TryAgain` may set the delay. `NotRun` means that the function has returned its work, such as a
+generator, instead of doing it.
 """
 
 import sys
@@ -18,7 +18,7 @@ from tremula.runtime.calls.outcomes import Failed
 from tremula.runtime.calls.tracebacks import error_line, full_traceback
 from tremula.runtime.tasks.callables import NotRun, errors_in, is_wrong_loop
 from tremula.values.encoding import keep_tail
-from tremula.values.hazards import HazardError
+from tremula.values.hazards import refusal_behind
 
 _ERRORS_SHOWN: Final = 5  # per exception group
 _NO_DEBUGGER: Final = (
@@ -34,20 +34,27 @@ LOOP_ADVICE: Final = {
 def failure_of(
     error: BaseException, describe: Callable[[BaseException], str] = error_line
 ) -> Failed:
-    """Return a failure that names each error. It is final if the function only gave up."""
+    """Return a failure that names each error. It is final if a retry cannot help."""
+    if refusal := refusal_behind(error):
+        return Failed(
+            # Without its location, since a veto's caller sees it.
+            keep_tail(f"HazardError: {refusal}", ERROR_BYTES_MAX),
+            final=True,
+            is_hazard=True,
+            traceback=full_traceback(error),
+            cause=error,
+        )
     errors = list(errors_in(error))
     first = errors[0]
     if isinstance(first, TryAgain | Veto | NotRun):
         texts = [str(first)]
-    elif isinstance(first, HazardError):  # without its location, since a veto's caller sees it
-        texts = [f"HazardError: {first}"]
     else:
         texts = [_own_message(each) or describe(each) for each in errors[:_ERRORS_SHOWN]]
     failed = Failed(
         keep_tail("; ".join(texts), ERROR_BYTES_MAX),
         final=isinstance(first, Veto) or all(isinstance(each, GiveUp) for each in errors),
         retry_in_ms=retry_delay_ms(error),
-        did_not_run=isinstance(first, NotRun | HazardError),
+        did_not_run=isinstance(first, NotRun),
         quoted=first.response if isinstance(first, Refused) else "",
         traceback="" if isinstance(first, GiveUp | TryAgain | NotRun) else full_traceback(error),
         cause=error,

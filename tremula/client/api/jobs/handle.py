@@ -49,6 +49,7 @@ from tremula.runtime.tasks.cancel_signal import CancelSignal
 from tremula.runtime.tasks.span_relay import Relay, start_span
 from tremula.runtime.tasks.tracing import Span
 from tremula.values import zoned_json
+from tremula.values.hazards import refusal_behind
 from tremula.values.traceparent import normalized
 from tremula.values.units import Duration
 
@@ -360,7 +361,7 @@ class Job(metaclass=LeasedJobType):
             elif isinstance(error, Snooze):
                 self.settle_nowait(Postponed(error.delay_ms))
             elif is_own:
-                is_final = isinstance(error, GiveUp)
+                is_final = isinstance(error, GiveUp) or refusal_behind(error) is not None
                 self.settle_nowait(
                     Failed(
                         error_text(error),
