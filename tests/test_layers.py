@@ -93,7 +93,7 @@ IO_MODULES = {
 IO_FOLDERS = (
     "cluster/bench/", "cluster/cli/", "cluster/gateway/", "cluster/core/net/", "cluster/core/node/",
     "cluster/core/security/", "tremula/client/", "tremula/django/", "tremula/net/",
-    "tremula/runtime/compat/", "tremula/runtime/interpreter/",
+    "tremula/runtime/interpreter/",
     "tremula/runtime/processes/", "tremula/runtime/runner/",
     "tremula/runtime/supervisor/", "tremula/worker/",
 )  # fmt: skip
@@ -127,7 +127,6 @@ READS_ENVIRONMENT = (
     "cluster/cli/",
     "tremula/client/connection/environment.py",
     "tremula/runtime/tasks/causes.py",  # for every client, whatever its endpoints
-    "tremula/runtime/compat/child_processes.py",  # passes it on to the children of a hook
     "tremula/testing/",
     "tremula/runtime/project.py",
     "tremula/values/hazards.py",  # `strict`, which every client obeys
@@ -139,9 +138,7 @@ READS_ENVIRONMENT = (
     "tremula/runtime/processes/keeper_main.py",
     "tremula/runtime/supervisor/template",  # passes it on to the worker's processes
     "tremula/runtime/runner/template_main.py",
-    "tremula/runtime/compat/output_files.py",  # descriptors from the parent process
     "tremula/django/apps.py",  # the same
-    "tremula/runtime/compat/exit_functions.py",  # looks for the names of shared paths
 )
 
 

@@ -101,7 +101,6 @@ class Generation:
         self.schedules: tuple[DeclaredSchedule, ...] = ()  # declared in this node's files
         self.queues: list[str] | None = None  # the job queues of its handlers, once all have loaded
         self._may_serve, self._serving = trio.Event(), trio.Event()
-        self._is_last = False  # the node is stopping
         self._hazards: HazardReporter | None = None  # set by `run`
         self._env = env
         self._boot_id = boot_id
@@ -203,7 +202,6 @@ class Generation:
 
     async def stop(self) -> None:
         """Stop gracefully, so that no event is handled twice (see `HookService.stop`)."""
-        self._is_last = True
         if self.service is not None:
             await self.service.stop()
         await self.shut_down_host()
@@ -211,7 +209,7 @@ class Generation:
     async def shut_down_host(self) -> None:
         """Wait for the shut-down callbacks of the handlers, which run only once."""
         if host := self.host or self._lazy_host:
-            await host.shut_down(is_last=self._is_last)
+            await host.shut_down()
 
     def _load(self) -> tuple[HandlerDefinition, ...]:
         """Return the handlers that this node can run."""

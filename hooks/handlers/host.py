@@ -1,12 +1,11 @@
 """The handler host: the processes in which a node runs Python code, so that it cannot delay Raft.
 
 The node supervises them as a worker does (`tremula.runtime.supervisor`). Hooks, veto rules and
-built-in handlers share one process. Jobs have others, unless they share globals with hooks.
+built-in handlers share one process. Jobs have others, unless they declare `isolation="none"`.
 
 A *template* process imports the user's code, and the children that run it are started from there.
 `run` keeps the template alive. One pool of children serves hooks and another serves jobs. Each
-function has a *plan*, whose `placement` is its isolation: "none" means the hooks' process. A
-placement that the user has not *declared* is a guess, and may be changed if it does not work.
+function has a *plan*, whose `placement` is its isolation: "none" means the hooks' process.
 
 The main class has two roles. As a `Runner`, it takes attempts from the hook service. As an
 `Observer`, it is notified by the pools when a child starts, dies or has to be replaced.
@@ -209,22 +208,22 @@ class PythonRunner(Runner, Observer):
         finally:
             self._is_running = False
 
-    async def shut_down(self, *, is_last: bool = True) -> None:
+    async def shut_down(self) -> None:
         """Run the shut-down callbacks in all processes. Call this after the last attempt.
 
         The hooks' process is the last, so that a job's process cannot overwrite what it saves.
         """
         if self._pools:
-            await self._close(self._jobs, is_last=is_last and not self.hooks.children)
-            await self._close(self.hooks, is_last=is_last)
+            await self._close(self._jobs)
+            await self._close(self.hooks)
 
-    async def _close(self, pool: Pool, *, is_last: bool) -> None:
+    async def _close(self, pool: Pool) -> None:
         with trio.move_on_after(self._limits.host_callbacks_ms_max / 1000):
-            return await pool.close(is_last=is_last)
+            return await pool.close()
         self._log.warning("shut-down callbacks exceeded host_callbacks_max", host=_NAME)
         pool.kill()
         with trio.move_on_after(KILL_WAIT_S):
-            await pool.close(is_last=is_last)
+            await pool.close()
 
     def _open_pools(self, nursery: trio.Nursery) -> None:
         limits = self._limits
@@ -279,7 +278,6 @@ class PythonRunner(Runner, Observer):
         plans = template.plan_by_route.values()
         if plans and all(each.placement != "none" for each in plans):
             return self._jobs, self.hooks
-        self._jobs.fallback = self.hooks
         return self.hooks, self._jobs
 
     def _ready(self) -> list[Child]:
@@ -302,10 +300,8 @@ class PythonRunner(Runner, Observer):
         if plan is None:
             return None
         pool = self.hooks if plan.placement == "none" else self._jobs
-        if pool is self._jobs and plan.is_declared and not pool.can_start:
+        if pool is self._jobs and not pool.can_start:
             return "its process does not start; see the node's log"
-        if not self.code.is_declared:  # then a failed callback fails the attempts
-            return None
         # The exception is left out, because reading a problem needs no access to data.
         failed = [name for child in pool.children for name in child.startup_errors]
         return f"it waits for @on_startup {failed[0]}; see the node's log" if failed else None
@@ -363,31 +359,13 @@ class PythonRunner(Runner, Observer):
         )
         if plan is not None:
             call.placement = plan.placement
-            call.may_move = not plan.is_declared
         pool.start(call)
         return call
 
     # --- Observer ---
 
     def accepts(self, child: Child, is_same_code: bool) -> bool:
-        """Decide whether a new child may be used.
-
-        Code that holds a port or a lock starts only once. If a further process for jobs fails where
-        the first one did not, it is refused, and the jobs share the first one.
-        """
-        errors = child.startup_errors.keys()
-        others = self._ready()
-        is_worse = any(errors - each.startup_errors.keys() for each in others)
-        plans = child.template.plan_by_route.values()
-        may_move = any(not each.is_declared for each in plans if each.placement != "none")
-        if may_move and child in self._jobs.children and others and (is_worse or not is_same_code):
-            self._log.warning(
-                "jobs share a process, because their code does not start twice",
-                advice='declare isolation="none"',
-            )
-            if self._jobs.fallback is None:
-                self._jobs.use_one_process()
-            return False
+        """Use a new child even if it has found other handlers, which only a reload replaces."""
         if not is_same_code:
             self._log.error("handler host has loaded other handlers than before", host=_NAME)
         return True

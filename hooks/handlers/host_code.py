@@ -5,7 +5,6 @@ and from which the processes that run handlers are started. Together they are th
 """
 
 import os
-import shutil
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -45,7 +44,6 @@ class HostCode:
     functions: Sequence[RegisteredFunction] = ()
     problems: Sequence[LoadProblem] = ()  # code that failed to load; the rest still runs
     files: Sequence[str] = ()  # files whose changes may affect the loaded handlers
-    is_declared: bool = False  # whether its runtime is "declared"
     variables: dict[str, str] = field(default_factory=dict)  # its settings, after the import
     template: Template | None = None
 
@@ -76,8 +74,6 @@ class HostCode:
         except BaseExceptionGroup as group:
             raise unwrap_single(group) from None
         finally:
-            for folder in template.temporary_folders:
-                shutil.rmtree(folder, ignore_errors=True)
             if printed is not None:
                 await trio.aclose_forcefully(printed)
 
@@ -101,7 +97,7 @@ class HostCode:
         template.start_s_max = self.limits.host_start_ms_max / 1000
         await template.load()
         template.keep_code()  # only a reload may change it
-        problems, files, self.is_declared, self.variables = template.details
+        problems, files, self.variables = template.details
         self.template = template
         self.files = list(files)
         self.functions = [RegisteredFunction(*each) for each in template.hooks.values()]

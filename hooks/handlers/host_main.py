@@ -14,40 +14,25 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pkgutil import resolve_name
-from typing import Any, Final
+from typing import Any
 
 from hooks.limits import HookLimits
 from tremula.jobs.definition import Policy
 from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.api.context import Clients, HookContext
-from tremula.runtime.api.decorators import CALLBACKS, LOOP
+from tremula.runtime.api.decorators import LOOP
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.limits import within_limits
 from tremula.runtime.calls.outcomes import Outcome
-from tremula.runtime.loading.callbacks import name_of
-from tremula.runtime.loading.decisions import (
-    bound_to_main_thread,
-    decide_isolation,
-)
+from tremula.runtime.loading.decisions import decide_isolation
 from tremula.runtime.loading.program import Handler, handlers_of_group
 from tremula.runtime.loading.sources import CodeSources, load_code
-from tremula.runtime.project import (
-    BY_FUNCTION,
-    BY_PROJECT,
-    Decision,
-    current_variables,
-    is_declared,
-)
+from tremula.runtime.project import BY_FUNCTION, BY_PROJECT, Decision, current_variables
 from tremula.runtime.runner.loops import TRIO
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.template_main import Role, given_role
 from tremula.runtime.tasks.callables import is_async
 from tremula.shadowing import share_with_folders
-
-_IN_MAIN_THREAD: Final = (
-    "trio runs in the main thread, because the code seems to use signals or SQLite: open"
-    ' connections in an async @on_startup function, and declare runtime = "declared"'
-)
 
 
 class _Lazy:
@@ -72,7 +57,6 @@ class _NodeSite(Site):
         self._settings = settings = role.read_settings()
         self._limits = limits = HookLimits(**settings["limits"])
         self._clients = settings["client"] and _Lazy(*settings["client"])
-        self._needs_trio_in_main_thread = False
         # On macOS, the first argument may name the interpreter outside its virtual environment.
         self.command = [sys.executable, *sys.orig_argv[1:]]
         self.outcome_bytes_max = limits.host_frame_bytes_max
@@ -94,26 +78,16 @@ class _NodeSite(Site):
         """Apply the node's limits to the outcome of a call."""
         return within_limits(outcome, self._limits, is_job=isinstance(context, JobContext))
 
-    def needs_trio_in_main_thread(self) -> bool:
-        return self._needs_trio_in_main_thread
-
     def _import(self) -> list[Handler]:
         sys.path += self._settings["paths"]
         share_with_folders(self._settings["paths"])
         code = load_code(CodeSources(*self._settings["sources"]), on_load=self._role.announce)
         functions = code.registry.functions
         job_ids = [each.handler_id for each in code.registry.found if each.serves_queue]
-        jobs = {name: functions[name] for name in job_ids}
-        hooks = [each for name, each in functions.items() if name not in jobs]
         isolation = {
-            name: _on_node(jobs[name], decided, self._limits.job_processes_max)
-            for name, decided in decide_isolation(jobs, hooks).items()
+            name: _on_node(functions[name], self._limits.job_processes_max) for name in job_ids
         }
-        self.details = code.problems, code.files, is_declared(), current_variables()
-        called = [*functions.values(), *(callback for _, callback in CALLBACKS)]
-        if bound := bound_to_main_thread(called):
-            self._needs_trio_in_main_thread = True
-            self.warnings = [f"{', '.join(map(name_of, bound))}: {_IN_MAIN_THREAD}"]
+        self.details = code.problems, code.files, current_variables()
         handlers = []
         for each in code.registry.found:
             name, declaration = each.handler_id, each.to_wire()
@@ -125,8 +99,9 @@ class _NodeSite(Site):
         return handlers
 
 
-def _on_node(job: object, isolation: Decision, processes_max: int) -> Decision:
-    """Apply the node's limit on processes to a job's isolation."""
+def _on_node(job: object, processes_max: int) -> Decision:
+    """Return a job's isolation, within the node's limit on processes."""
+    isolation = decide_isolation(job)
     # Without a process for jobs, they run with the hooks. With only one, they all share it.
     limited = {0: "none", 1: "shared"}.get(processes_max)
     if limited == "none" or (limited and isolation.value != "none"):

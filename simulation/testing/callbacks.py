@@ -16,7 +16,7 @@ from itertools import pairwise
 from typing import Any
 
 from simulation.testing.module_copies import is_mock
-from tremula.runtime.compat.references import instructions, module_of
+from simulation.testing.references import instructions, module_of
 from tremula.runtime.loading.registry import Function
 
 Callback = tuple[str, Function]  # with "startup" or "shutdown"

@@ -23,10 +23,11 @@ from simulation.node.hosts import Hosts
 from simulation.node.machine import Machine
 from simulation.testing.asyncio_clients import HandlerClients
 from simulation.testing.handlers import AttemptRecorder, LoadedHooks
-from simulation.testing.loop_choice import is_asyncio_handler, loop_of_handler
+from simulation.testing.loop_choice import is_asyncio_handler
 from simulation.testing.step_crashes import Crashed
 from simulation.testing.virtual_loop import VirtualLoop
 from tremula.runtime.api.context import HookContext
+from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.loading.registry import Function
 from tremula.runtime.project import Loop
 from tremula.runtime.tasks.callables import ON_ASYNCIO, call_blocking, is_async, resolve
@@ -38,7 +39,6 @@ class HostPolicy:
     """How all hosts of a run treat the user's functions."""
 
     scenario_loop: Loop
-    fakes: list[object]
     callbacks: bool | None  # None: only for asyncio code, and they may fail
     notes: dict[str, str] = field(default_factory=dict)  # for a failed test, by callback
     _has_asyncio: bool | None = None
@@ -54,9 +54,6 @@ class HostPolicy:
         if self._has_asyncio is None:
             self._has_asyncio = any(map(is_asyncio_handler, hooks.registry.functions.values()))
         return self._has_asyncio or self.scenario_loop == "asyncio"
-
-    def loop_of(self, handler: Function) -> Loop:
-        return loop_of_handler(handler, self.fakes if self.scenario_loop == "trio" else ())
 
 
 class HandlerHost:
@@ -79,7 +76,6 @@ class HandlerHost:
         self._machine = machine
         self._load = load
         self._attempts = attempts
-        self._loops: dict[Function, Loop] = {}
         self._policy = policy
         self._hooks = load()
         has_callbacks = bool(self._hooks.on_startup or self._hooks.on_shutdown)
@@ -100,7 +96,6 @@ class HandlerHost:
                 self._policy.notes[name] = f"the callback {name} did not run: see `callbacks=True`"
                 continue
             self._run.record(self._machine.name, f"callback {name}")
-            self._loops[callback] = loop_of_handler(callback)
             try:
                 with trio.fail_after(DEFAULT_LIMITS.host_callbacks_ms_max / 1000):
                     if is_async(callback):
@@ -173,9 +168,7 @@ class HandlerHost:
 
     async def _await(self, function: Function, call: Callable[[], object]) -> object:
         """Await `call()` on the loop of the user's function."""
-        if function not in self._loops:
-            self._loops[function] = self._policy.loop_of(function)
-        if self._loops[function] == "trio":
+        if choose_loop(function) == "trio":
             return await resolve(call())
 
         async def on_asyncio() -> object:

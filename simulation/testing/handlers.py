@@ -28,11 +28,11 @@ from hooks.handlers.inprocess import INLINE_ADVICE
 from simulation.node.machine import Machine, ProcessKilled
 from simulation.testing.callbacks import Callback, preset_globals, without_faked
 from simulation.testing.module_copies import execute_copy
+from simulation.testing.references import References
 from simulation.testing.step_crashes import Crashed
 from tremula.events.topics import closest
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import CALLBACKS
-from tremula.runtime.compat.references import References
 from tremula.runtime.loading.declarations import unstacked
 from tremula.runtime.loading.registry import Function, Registry
 from tremula.runtime.tasks.callables import is_wrong_loop

@@ -1,13 +1,13 @@
 """Choose trio or asyncio for the functions of a test."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from inspect import unwrap
 from types import CodeType
 from typing import Any
 
-from tremula.runtime.compat.references import References
+from simulation.testing.references import References
 from tremula.runtime.loading.decisions import choose_loop
-from tremula.runtime.project import Loop, is_declared
+from tremula.runtime.project import Loop
 from tremula.runtime.tasks.callables import is_async
 
 
@@ -26,19 +26,9 @@ def loop_used_by(function: Callable[..., Any], default: Loop) -> Loop:
     return "asyncio" if "asyncio" in names else default
 
 
-def loop_of_handler(function: Callable[..., Any], fakes: Iterable[object] = ()) -> Loop:
-    """Return its loop in production, unless only the fakes that replace its libraries need one."""
-    # A replay of one test must not depend on the other tests that pytest has imported.
-    loop = choose_loop(function, follows_project=False)
-    if loop == "trio" or is_declared() or "asyncio" in _libraries(function):
-        return loop
-    # A call to a fake can change loops, but not a call to what it returns, such as a connection.
-    return "trio" if "trio" in _libraries((function, *fakes)) - _libraries(function) else loop
-
-
 def is_asyncio_handler(function: Callable[..., Any]) -> bool:
     is_awaited = is_async(function) or is_async(unwrap(function))
-    return is_awaited and loop_of_handler(function) == "asyncio"
+    return is_awaited and choose_loop(function) == "asyncio"
 
 
 def _libraries(value: object) -> set[str]:

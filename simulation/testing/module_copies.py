@@ -22,7 +22,7 @@ from unittest.mock import NonCallableMock, patch
 from pydantic import BaseModel
 
 from hooks.registry import is_marked
-from tremula.runtime.compat.references import instructions, module_of
+from simulation.testing.references import instructions, module_of
 from tremula.values.signatures import annotations_of
 
 _GENERATED: Final = re.compile(

@@ -99,7 +99,7 @@ class ScenarioRun(Hosts):
         self.modules = modules
         self.attempts = AttemptRecorder(self.record, lambda: self.now)
         self.loop = loop
-        self.policy = HostPolicy(scenario_loop=loop, fakes=[*outside.values()], callbacks=callbacks)
+        self.policy = HostPolicy(scenario_loop=loop, callbacks=callbacks)
         self.outside = ExternalSystems(outside, self.fork_random(), self, loop)
         self.faults = NodeFaults(self.stage, [])
         self.log: list[Event] = []  # as far as any node has applied it

@@ -12,14 +12,12 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import pre_migrate
 
 from tremula.django.tables import create_tables
-from tremula.runtime.interpreter import FILES_VARIABLE
+from tremula.runtime.interpreter import ROLE_VARIABLE
 
-if FILES_VARIABLE in os.environ:  # a process of a worker is about to import the project's models
-    from tremula.runtime.loading.decisions import preloading
+if ROLE_VARIABLE in os.environ:  # a process of a worker is about to import the project's models
     from tremula.runtime.loading.saved_code import use_saved_code
 
     use_saved_code()
-    preloading()
 
 
 class TremulaConfig(AppConfig):

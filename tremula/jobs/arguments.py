@@ -7,8 +7,8 @@ For `def send(job, user: User, retries: int = 3)`, `submit(send, ann)` stores `{
 the worker restores the `User` from the annotation.
 
 Other decorators complicate this. They may supply parameters themselves, which are called
-*injected*, and are either declared or guessed. Their *wrapper* may also accept only positional or
-only keyword arguments, so `decode` tries several forms of the call.
+*injected*, and must be declared. Their *wrapper* may also accept only positional or only keyword
+arguments, so `decode` tries several forms of the call.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from types import GenericAlias
 from typing import Any, Final, NamedTuple, Optional
 
 from tremula.jobs.parameters import (
-    Injected,
     is_job_context,
     is_required,
     split_parameters,
@@ -48,27 +47,17 @@ class UnknownArgument(LookupError):
 class Arguments:
     """The parameters of a job function after its context. It is false if there are none."""
 
-    def __init__(
-        self,
-        function: Callable[..., Any],
-        injected: Injected,
-        *,
-        wraps_typed_job: bool = False,
-    ) -> None:
+    def __init__(self, function: Callable[..., Any], injected: Sequence[str]) -> None:
         found = split_parameters(function, injected)
         context, others = found.context, found.submitted
         self.injected = injected
-        self.guessed_injected = found.guessed_injected
         self._function = function
         self._hints: dict[str, Any] = {}
-        # If a decorator may supply any parameter, only the call shows whether one is missing.
-        self._guesser = found.guesser
         self._wrapper = next(wrapper_signatures(function), None)
-        self._is_annotated = context is not None and is_job_context(context)
-        # An untyped function may have been written for a release that ignored annotations. A
-        # submitter must not set its optional parameters, or those that its decorator fills in.
-        may_be_typed = wraps_typed_job or self._guesser is None
-        self.is_typed = self._is_annotated or (may_be_typed and any(map(is_required, others)))
+        # Without the annotation or a required parameter, the optional ones are the function's own,
+        # and a submitter must not set them.
+        is_annotated = context is not None and is_job_context(context)
+        self.is_typed = is_annotated or any(map(is_required, others))
         parameters = others if self.is_typed else []
         for each in parameters:
             if type(each.default).__module__ == "pydantic.fields":
@@ -111,17 +100,11 @@ class Arguments:
         """Return the payload. Raises TypeError or ValueError if a worker could not restore it."""
         if (args or kwargs) and not self:
             raise TypeError(
-                "the function takes no arguments; if they are all optional, or it has another"
-                " decorator, annotate its first parameter as JobContext"
+                "the function takes no arguments; if they are all optional, annotate its"
+                " first parameter as JobContext"
             )
         if not self:
             return None
-        if self._guesser is not None:
-            name = getattr(self._function, "__name__", "a job")
-            payload: dict[str, Any] = self._guesser.guess_payload(
-                name, self._signature, args, kwargs, self._encode, self._fits
-            )
-            return payload
         try:
             given = self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
@@ -151,12 +134,8 @@ class Arguments:
         """Return the arguments in a payload. Raises TypeError or UnknownArgument."""
         given = payload if isinstance(payload, dict) else {}
         missing = [name for name in self._required if name not in given]
-        if missing and self._guesser is None:
+        if missing:
             raise TypeError(f'expected a JSON object with the argument "{missing[0]}"')
-        if missing == self._required and not self._is_annotated:
-            return CallArguments(
-                (), {}
-            )  # the decorator supplies them all, and the job reads its payload
         if given is not payload and payload not in (None, b"", ""):
             raise TypeError(f"expected a JSON object of arguments, got {type(payload).__name__}")
         bound = self._with_injected.bind_partial()

@@ -156,8 +156,7 @@ class JobDefinition:
             return self
         shape = (type(outer), getattr(outer, "__code__", None))  # the same for all instances
         if shape not in self._by_shape:
-            inner = self.arguments
-            arguments = Arguments(outer, inner.injected, wraps_typed_job=inner.is_typed)
+            arguments = Arguments(outer, self.arguments.injected)
             self._by_shape[shape] = replace(self, arguments=arguments)
         return self._by_shape[shape]
 

@@ -8,40 +8,33 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from inspect import Parameter, Signature
 from itertools import dropwhile
-from types import MethodType, ModuleType
+from types import MethodType
 from typing import Any, Final, NamedTuple
 
 from tremula.values.signatures import signature_of
 
 VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
-Injected = Sequence[str] | Callable[[], ModuleType]
-"""The parameters that decorators supply. If they are undeclared, this is a function that imports
-`tremula.runtime.compat.injection`, which guesses them."""
-
 
 class Parameters(NamedTuple):
     """The parameters of a job or workflow function."""
 
     context: Parameter | None  # for the context or the run
-    following: list[Parameter]  # those after it, including the declared injected ones
+    following: list[Parameter]  # those after it, including the injected ones
     injected: Sequence[str] = ()
-    guesser: ModuleType | None = None  # set if a decorator may supply any parameter
-    guessed_injected: Sequence[str] = ()  # these are left out of `following`
 
     @property
     def submitted(self) -> list[Parameter]:
         return [each for each in self.following if each.name not in self.injected]
 
 
-def split_parameters(function: Callable[..., Any], injected: Injected) -> Parameters:
+def split_parameters(function: Callable[..., Any], injected: Sequence[str]) -> Parameters:
     """Separate the context from the other parameters, without those that a wrapper lacks."""
-    declared = () if callable(injected) else injected
     try:
         parameters = list(signature_of(function).parameters.values())
     except TypeError, ValueError:  # it has no signature
         parameters = []
-    parameters = list(dropwhile(lambda each: each.name in declared, parameters))
+    parameters = list(dropwhile(lambda each: each.name in injected, parameters))
     if not parameters:
         return Parameters(None, [])
     position = _position_of_context(function, parameters)
@@ -52,16 +45,7 @@ def split_parameters(function: Callable[..., Any], injected: Injected) -> Parame
         has_other_names = len(accepted) > position + 1 + len(kept)
         if not has_other_names and all(each.kind not in VARIADIC for each in accepted.values()):
             others = kept
-    if not (others and callable(injected) and is_decorated(function)):
-        return Parameters(context, others, declared)
-    guesser = injected()
-    supplied = guesser.supplied_parameters(function)
-    return Parameters(
-        context,
-        following=[each for each in others if each.name not in supplied],
-        guesser=guesser,
-        guessed_injected=[each.name for each in others if each.name in supplied],
-    )
+    return Parameters(context, others, injected)
 
 
 def wrapper_signatures(function: Any) -> Iterator[Signature]:

@@ -8,7 +8,6 @@ it the attempts. Each part imports only those below it (docs/adr/0074):
     loading      imports modules, and chooses the function and its event loop
     calls        decodes, applies middleware, calls the function, and builds the outcome
     api          has the decorators, contexts and exceptions that user code imports
-    compat       guesses what a project has not declared
     tasks        runs any kind of callable, on either event loop
     processes    keeps a process and its descendants, also for commands
     interpreter  lists this process's modules and open files

@@ -43,7 +43,6 @@ SETTINGS: Final = {
 BY_FUNCTION: Final = "declared by the function"
 BY_PROJECT: Final = "declared by the project"
 BY_DEFAULT: Final = "the default"
-GUESSED: Final = "guessed from its code"
 
 
 class Decision(NamedTuple):
@@ -51,7 +50,7 @@ class Decision(NamedTuple):
 
     value: Any
     reason: str
-    warning: str | None = None  # says what to declare
+    warning: str | None = None  # says why a declaration is not followed
 
 
 def setting(name: str, environment: Mapping[str, str] = os.environ) -> str | None:
@@ -85,11 +84,6 @@ def check_settings() -> None:
         setting(name)
 
 
-def is_declared() -> bool:
-    """Return whether the plain defaults replace all guesses."""
-    return True
-
-
 def has_local_reads(environment: Mapping[str, str] = os.environ) -> bool:
     return setting("local_reads", environment) == "true"
 
@@ -100,10 +94,6 @@ def keep(environment: Mapping[str, str]) -> ProjectKeep:
         runs_ms=parse_keep(setting("keep_runs", environment)),
         jobs_ms=parse_keep(setting("keep_jobs", environment)),
     )
-
-
-def guesses_preloading() -> bool:
-    return not is_declared() and setting("preload") is None
 
 
 def current_variables() -> dict[str, str]:

@@ -129,7 +129,7 @@ class HookVersions:
 
     async def _close(self, worker: HookWorker) -> None:
         await worker.ended.wait()
-        await worker.pool.close(is_last=False)
+        await worker.pool.close()
         await worker.template.aclose()
         self.workers.remove(worker)
 

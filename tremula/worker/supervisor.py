@@ -12,7 +12,6 @@ more is taken. A second one returns the running jobs to their queues.
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -33,7 +32,6 @@ from tremula.errors import TremulaError
 from tremula.jobs.definition import with_keep
 from tremula.runtime import project
 from tremula.runtime.calls.logs import log
-from tremula.runtime.loading.decisions import preloading
 from tremula.runtime.loading.plans import describe_plans
 from tremula.runtime.loading.program import WorkerError, check_project
 from tremula.runtime.processes.end_proof import WorkerRecord
@@ -124,8 +122,6 @@ class _Supervisor:
         self._program = program
         self._record = record
         self._folder = linked_working_directory()
-        self._files = preloading().share_files()  # Django has imported some of the code here too
-        self._temporary_folders: list[bytes] = []
         self._settings = settings
         self._nursery = nursery
         self._pool = WorkerPool(settings, nursery)
@@ -152,25 +148,21 @@ class _Supervisor:
                 with self._loading:
                     await self._keep_loaded(working)
             await self._hooks.wait_drained()
-            preloading().before_last_runners_exit()
             # The hooks are last, so that a job's process cannot overwrite what they save.
-            hook_pools = [each.pool for each in self._hooks.workers]
-            await self._close([self._pool], is_last=not any(each.children for each in hook_pools))
-            await self._close(hook_pools, is_last=True)
+            await self._close([self._pool])
+            await self._close([each.pool for each in self._hooks.workers])
         finally:
             for worker in list(self._hooks.workers):
                 await worker.template.aclose()
-            for folder in self._temporary_folders:
-                shutil.rmtree(folder, ignore_errors=True)
         if self._error is not None:
             raise self._error
 
-    async def _close(self, pools: Sequence[Pool], *, is_last: bool) -> None:
+    async def _close(self, pools: Sequence[Pool]) -> None:
         deadline = max(self._closing_by, trio.current_time() + EXIT_S_MIN)
         with trio.move_on_at(deadline) as self._closing:
             async with trio.open_nursery() as nursery:
                 for pool in pools:
-                    nursery.start_soon(partial(pool.close, is_last=is_last))
+                    nursery.start_soon(pool.close)
         for pool in pools:
             pool.kill()
             await pool.close()
@@ -236,13 +228,12 @@ class _Supervisor:
         return self._is_reload_requested or self._sources.has_changed()
 
     async def _load(self, working: trio.Nursery) -> None:
-        template = await start_template(self._program.command, self._folder, self._files)
+        template = await start_template(self._program.command, self._folder)
         template.record = self._record
         warning = trio.CancelScope()
         self._nursery.start_soon(_warn_of_slow_load, warning)
         try:
             await template.load()
-            self._temporary_folders += template.temporary_folders
             async with self._hooks.switch_to(template):
                 if template.routes:
                     await self._pool.switch_to(template)

@@ -21,7 +21,7 @@ from tremula.runtime.api.context import HookContext, JobChannel, Log
 from tremula.runtime.calls.attempt import log_failure
 from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Outcome
-from tremula.runtime.loading.decisions import DEFAULT_ISOLATION, declared_isolation
+from tremula.runtime.loading.decisions import decide_isolation
 from tremula.runtime.loading.program import Handler, WorkerError
 from tremula.runtime.loading.routes import checked_definition
 from tremula.runtime.project import current_variables
@@ -41,11 +41,11 @@ def take_role(program: WorkerProgram) -> None:
 
 
 def _with_isolation(handlers: Sequence[Handler]) -> list[Handler]:
-    """Add each job's isolation, which a worker never guesses. Raises WorkerError."""
+    """Add each job's isolation. Raises WorkerError."""
     hooks = [each for each in handlers if each.queue is None]
     jobs = []
     for job in (each for each in handlers if each.queue is not None):
-        isolation = declared_isolation(job.function) or DEFAULT_ISOLATION
+        isolation = decide_isolation(job.function)
         if isolation.value == "none":
             if hooks:
                 raise WorkerError(

@@ -123,7 +123,6 @@ def workflow(
             parameter,
             deadline_ms,
             strict_replay,
-            found.guessed_injected,
             retry_after_cleanup,
         )
         if is_async(function):
@@ -158,7 +157,7 @@ def _input_parameter(function: Callable[..., Any], found: Parameters) -> inspect
     """Validate a workflow function, and return the parameter that takes its input."""
     others = found.submitted
     has_more_inputs = any(each.default is each.empty for each in others[1:])
-    if found.context is None or (has_more_inputs and found.guesser is None):
+    if found.context is None or has_more_inputs:
         raise TypeError(
             f"the workflow {function!r} must take a run and at most one input, besides the"
             " parameters in `injected`"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from inspect import Parameter
 from types import CodeType
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -25,7 +25,6 @@ class Definition(NamedTuple):
     parameter: Parameter | None  # that takes the input
     deadline_ms: int | None
     strict_replay: bool
-    guessed_injected: Sequence[str] = ()
     retry_after_cleanup: bool | None = None
 
 

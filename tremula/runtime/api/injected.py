@@ -1,19 +1,16 @@
 """The option `injected` of `@job` and `@workflow`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from inspect import unwrap
-from types import ModuleType
 from typing import Any
 
-from tremula.jobs.parameters import Injected
-from tremula.runtime import project
 from tremula.values.signatures import signature_of
 
 
-def parse_injected(function: Callable[..., Any], given: object) -> Injected:
+def parse_injected(function: Callable[..., Any], given: object) -> Sequence[str]:
     """Raises TypeError unless the option is unset, or names some of the function's parameters."""
     if given is None:
-        return () if project.is_declared() else _import_guesser
+        return ()
     if not isinstance(given, list | tuple):
         raise TypeError(f'injected: expected a list of names, such as ["db"], got {given!r}')
     known = list(signature_of(unwrap(function)).parameters)
@@ -21,9 +18,3 @@ def parse_injected(function: Callable[..., Any], given: object) -> Injected:
         if name not in known:
             raise TypeError(f"injected: {name!r} is not one of the parameters {', '.join(known)}")
     return given
-
-
-def _import_guesser() -> ModuleType:
-    from tremula.runtime.compat import injection
-
-    return injection

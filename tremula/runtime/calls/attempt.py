@@ -13,7 +13,6 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import FrozenInstanceError, replace
-from functools import cache
 from typing import Any, ClassVar, Final, Self
 
 from tremula.effects import Effect
@@ -21,7 +20,6 @@ from tremula.errors import Rejected
 from tremula.events.key_changes import CONTINUES
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
-from tremula.runtime import project
 from tremula.runtime.api import store, write_back
 from tremula.runtime.api.change import read_flags
 from tremula.runtime.api.context import HookContext, Usage
@@ -281,32 +279,11 @@ def _without_writes(refusal: Effect, usage: Usage) -> Succeeded:
     return Succeeded((*(each for each in effects if each.name == CHECK), refusal))
 
 
-@cache
-def _prepare_for_hooks() -> None:
-    capture_logging()
-    if not project.is_declared():
-        from tremula.runtime.compat.child_processes import pass_causes_to_children
-
-        pass_causes_to_children()
-
-
-@cache
-def _prepare_for_jobs() -> Callable[[Usage, int], None] | None:
-    """Return the function that cancels a job's alarm, if alarms are watched."""
-    capture_logging()
-    if project.is_declared():
-        return None
-    from tremula.runtime.compat.alarms import cancel_alarm, watch_alarms
-
-    watch_alarms()
-    return cancel_alarm
-
-
 class _HookAttempt(_Attempt):
     middleware = HOOK_MIDDLEWARE
 
     def __enter__(self) -> Self:
-        _prepare_for_hooks()
+        capture_logging()
         causes.CURRENT.set(self._context)
         return super().__enter__()
 
@@ -347,7 +324,7 @@ class _JobAttempt(_Attempt):
     _context: JobContext
 
     def __enter__(self) -> Self:
-        _prepare_for_jobs()
+        capture_logging()
         causes.CURRENT.set(self._context)
         return super().__enter__()
 
@@ -380,8 +357,6 @@ class _JobAttempt(_Attempt):
             self.outcome = job_outcome(self._function, self._context, returned)
 
     def _finish(self, *, has_raised: bool) -> None:
-        if cancel_alarm := _prepare_for_jobs():
-            cancel_alarm(self._context.usage, self._context.id)
         if has_raised and self._context.decided:  # an exception cannot undo `job.complete`
             raised = self.outcome
             with suppress(Refused):

@@ -2,5 +2,5 @@
 
 from typing import Final
 
-FILES_VARIABLE: Final = "_TREMULA_WORKER_FILES"
-"""Has the descriptors of `SharedFiles`. Windows can import this, unlike `protocol`."""
+ROLE_VARIABLE: Final = "_TREMULA_WORKER_ROLE"
+"""Says what a supervisor has started this process for. Windows can import this, not `protocol`."""

@@ -2,15 +2,14 @@
 
 The decorators append ("startup" or "shutdown", function) to the global list `CALLBACKS`. If a
 start-up callback fails, its error is kept, and the caller may call `start_up` again later. Until
-the callback succeeds, `error_for` returns that error for each hook, job or later callback that
-depends on it.
+it succeeds, the later callbacks wait, and no hook or job may run.
 """
 
 from collections.abc import Callable
 
 from tremula.runtime.api.decorators import CALLBACKS, OVERLAPPING
 from tremula.runtime.calls.failures import LOOP_ADVICE, failure_of, with_loop_advice
-from tremula.runtime.loading.decisions import choose_loop, depends_on
+from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.tasks.callables import is_async
 
 Callback = Callable[[], object]
@@ -23,36 +22,30 @@ class CallbackFailed(Exception):
 
 
 class Callbacks:
-    """Each start-up callback succeeds once. Until then, the code that depends on it waits."""
+    """Each start-up callback succeeds once. Until then, all other code waits."""
 
     def __init__(self) -> None:
         self.errors: dict[Callback, CallbackFailed] = {}  # of the pending start-up callbacks
         self._succeeded: set[int] = set()  # positions in CALLBACKS
 
-    def error_for(self, function: object) -> CallbackFailed | None:
-        """Return the start-up error that keeps a function from running, if any."""
-        for callback, error in list(self.errors.items()):
-            if callback is function:
-                break  # a callback waits only for earlier ones
-            if depends_on(function, callback):
-                return error
-        return None
+    @property
+    def error(self) -> CallbackFailed | None:
+        """The start-up error that keeps the functions from running, if any."""
+        return next(iter(self.errors.values()), None)
 
     def start_up(self, call: RunCallback) -> None:
         """Run the start-up callbacks that have not succeeded yet, in order."""
+        error = None
         for position, (when, function) in enumerate(CALLBACKS):
             if when != "startup" or position in self._succeeded:
                 continue
-            if error := self.error_for(function) or _error_of(call, function):
+            error = error or _error_of(call, function)
+            if error:
                 self.errors[function] = error
             else:
                 self._succeeded.add(position)
                 if self.errors:
                     self.errors.pop(function, None)
-
-    @property
-    def has_startup(self) -> bool:
-        return any(when == "startup" for when, _ in CALLBACKS)
 
     @property
     def before_successor(self) -> list[str]:
@@ -63,7 +56,7 @@ class Callbacks:
     def shut_down(self, call: RunCallback) -> list[CallbackFailed]:
         """Run the shut-down callbacks in reverse order, and return their errors."""
         functions = [function for when, function in CALLBACKS[::-1] if when == "shutdown"]
-        errors = [_error_of(call, each) for each in functions if not self.error_for(each)]
+        errors = [] if self.error else [_error_of(call, each) for each in functions]
         self._succeeded.clear()
         return [error for error in errors if error]
 

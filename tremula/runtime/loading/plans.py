@@ -11,14 +11,12 @@ from collections.abc import Callable, Iterable, Sequence
 from inspect import unwrap
 from typing import Any, Final, NamedTuple
 
-from tremula.jobs.definition import definition_of
-from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.api.decorators import CALLBACKS
 from tremula.runtime.api.marks import MARK, function_name
 from tremula.runtime.loading.callbacks import name_of
 from tremula.runtime.loading.decisions import decide_loop
 from tremula.runtime.loading.program import Handler
-from tremula.runtime.project import BY_DEFAULT, BY_FUNCTION, BY_PROJECT, Decision
+from tremula.runtime.project import Decision
 from tremula.runtime.tasks.callables import is_async
 
 OF_HOOKS: Final = Decision("none", "it is a hook")
@@ -50,11 +48,6 @@ class FunctionPlan(NamedTuple):
         """Its process, as `JobPool` names it."""
         return "process" if self.process == "async" else self.process
 
-    @property
-    def is_declared(self) -> bool:
-        """Whether its process follows from a declaration or a plain default."""
-        return self.process_reason in (BY_FUNCTION, BY_PROJECT, BY_DEFAULT)
-
     def as_dict(self) -> dict[str, str | None]:
         """Return the fields that `hook info` and `hook validate` show."""
         return {
@@ -70,7 +63,7 @@ class FunctionPlan(NamedTuple):
 
 
 def make_plans(handlers: Sequence[Handler]) -> list[FunctionPlan]:
-    """Plan the user's handlers and callbacks. Guessing their loops is slow."""
+    """Plan the user's handlers and callbacks."""
     plans = []
     for each in handlers:
         if each.isolation is not None or each.declaration is not None:  # otherwise it is built in
@@ -103,19 +96,6 @@ def warnings_of(plans: Iterable[FunctionPlan]) -> list[str]:
     return _group((plan.name, warning) for plan in plans for warning in plan.warnings)
 
 
-def injection_warning(function: object) -> str | None:
-    """Return what to declare if a job's or a workflow's injected parameters were guessed."""
-    names: Sequence[str] = ()
-    if hasattr(function, WORKFLOW):
-        names = getattr(function, WORKFLOW).guessed_injected
-    elif definition := definition_of(function):
-        names = definition.arguments.guessed_injected
-    if not names:
-        return None
-    listed = ", ".join(f'"{name}"' for name in names)
-    return f"a decorator seems to supply parameters: declare injected=[{listed}]"
-
-
 def plan_function(
     name: str,
     route: Any,
@@ -132,7 +112,6 @@ def plan_function(
         loop = Decision(None, "it is sync")
     else:
         loop = Decision("asyncio", "if the Django task is async")
-    warnings = [isolation.warning, loop.warning, injection_warning(function)]
     return FunctionPlan(
         name=name,
         route=route,
@@ -140,7 +119,7 @@ def plan_function(
         process_reason=isolation.reason,
         loop=loop.value,
         loop_reason=loop.reason,
-        warnings=[each for each in warnings if each],
+        warnings=[isolation.warning] if isolation.warning else [],
     )
 
 

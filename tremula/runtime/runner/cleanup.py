@@ -5,6 +5,7 @@ may be killed because of a later job, and it leaves with `os._exit` so that it n
 the code of the process that forked it.
 """
 
+import atexit
 import gc
 import signal
 import threading
@@ -15,7 +16,6 @@ from typing import Final
 from tremula.runtime.calls.logs import log
 from tremula.runtime.interpreter.live_objects import classes, instances
 from tremula.runtime.interpreter.open_files import end_streams, flush, written_files
-from tremula.runtime.loading.decisions import preloading
 
 _EXECUTOR: Final = "concurrent.futures.Executor"
 _CLOSED_BY_DESTRUCTORS: Final = (
@@ -28,24 +28,21 @@ _TIMERS: Final = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 
 class Cleanup:
     def __init__(self) -> None:
-        self._preloading = preloading()
         self._job_timers: list[int] = []
 
     def after_startup(self) -> None:
         """Note the interval timers that are free. One that runs now, as for a profiler, stays."""
         self._job_timers = [each for each in _TIMERS if not signal.getitimer(each)[0]]
-        self._preloading.after_startup()
 
     def after_job(self, job_id: int, *, is_idle: bool) -> None:
         """Cancel the job's alarms, unless other jobs are running. Hot path."""
         if is_idle:
             for timer in self._job_timers:
-                if signal.getitimer(timer)[0]:  # cheaper than the watched `setitimer`
+                if signal.getitimer(timer)[0]:
                     signal.setitimer(timer, 0)
                     log.warning("cancelled an alarm that was left set", extra={"job_id": job_id})
-        self._preloading.after_job(is_idle=is_idle)
 
-    def before_exit(self, threads_s: float, *, is_last: bool) -> None:
+    def before_exit(self, threads_s: float) -> None:
         """Wait for threads, call the exit functions and finish the files, in Python's order."""
         gc.disable()  # a collection would copy the template's pages
         gc.unfreeze()
@@ -55,7 +52,7 @@ class Cleanup:
                 with suppress(Exception):  # a subclass may take other arguments
                     each.shutdown(wait=False)
         _join_threads(threads_s)
-        self._preloading.call_exit_functions(is_last=is_last)
+        atexit._run_exitfuncs()
         plain, compressed = written_files()
         flush(plain)
         end_streams(compressed)

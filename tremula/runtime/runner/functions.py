@@ -5,8 +5,7 @@ or None and a hook's id.
 
 What a failed `@on_startup` callback does depends on `site.callback_s_max`. In a worker that is
 None, and the process fails. On a node, callbacks have this time limit, and a thread retries the
-failed ones. Meanwhile the functions that depend on them are *held*: `find` returns an outcome in
-their place.
+failed ones. Meanwhile the functions are *held*: `find` postpones their attempts.
 """
 
 import inspect
@@ -19,14 +18,13 @@ from importlib import import_module
 from math import inf
 from typing import Any
 
-from tremula.runtime import project
 from tremula.runtime.calls.attempt import Function
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.middleware import django_middleware
 from tremula.runtime.calls.outcomes import Failed, Postponed
 from tremula.runtime.loading.callbacks import Callback, CallbackFailed, Callbacks, name_of
 from tremula.runtime.loading.decisions import choose_loop
-from tremula.runtime.loading.plans import FunctionPlan, make_plans
+from tremula.runtime.loading.plans import make_plans
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.project import Loop
 from tremula.runtime.runner import loops, protocol
@@ -38,24 +36,16 @@ from tremula.runtime.tasks.callables import is_async
 
 
 class Functions:
-    def __init__(
-        self,
-        site: Site,
-        handlers: Sequence[Handler],
-        plans: Sequence[FunctionPlan],
-        channel: Channel,
-    ) -> None:
-        """`plans` are those of the template, or empty if this process has imported the code."""
+    def __init__(self, site: Site, handlers: Sequence[Handler], channel: Channel) -> None:
         self.handlers = handlers
         self._by_route = {(each.queue, each.names): each.function for each in handlers}
         self.async_routes = {route for route, each in self._by_route.items() if is_async(each)}
         self.dispatch = Dispatch((each.names, each.in_group) for each in handlers)
-        self._plans = plans
         self._loops: dict[RouteKey, Any] = {}
         self._site = site
         self._channel = channel
         self._callbacks = Callbacks()
-        self._held: dict[RouteKey, Failed | Postponed] = {}  # by a start-up callback
+        self._held: Postponed | None = None  # by a start-up callback
 
     def loop_of(self, route: RouteKey) -> Loop:
         """Return the event loop on which a function is awaited. Hot path."""
@@ -70,29 +60,24 @@ class Functions:
         if function is None:
             return Failed(f'no function "{route[1]}" in the modules as they are now')
         if request.settings is None:
-            return self._held.get(route, function)
+            return self._held or function
         return partial(function, settings=request.settings)  # a built-in handler
 
     def start_up(self) -> None:
-        """Run the pending callbacks. The pools that they open then help to choose the loops."""
+        """Run the pending callbacks."""
         self._callbacks.start_up(self._call_back)
-        for error in dict.fromkeys(self._callbacks.errors.values()):
+        if error := self._callbacks.error:
             if self._site.callback_s_max is None:
                 raise error
             self._log("start-up failed", error)
         django_middleware()  # so that its import does not use the timeout of the first attempt
-        if self._callbacks.has_startup or not self._plans:
-            self._plans = make_plans(self.handlers)
-        self._loops = {each.route: each.loop for each in self._plans if each.route and each.loop}
-        self._held = {
-            route: self._hold(reason)
-            for route, function in self._by_route.items()
-            if (reason := self._callbacks.error_for(function))
-        }
-        for queue, name in self.async_routes - self._held.keys():
+        plans = make_plans(self.handlers)
+        self._loops = {each.route: each.loop for each in plans if each.route and each.loop}
+        for queue, name in self.async_routes:
             # Import a hook's event loop now, because that could exceed its first attempt's timeout.
             if queue is None:
                 import_module(self.loop_of((queue, name)))
+        self._held = Postponed(round(self._site.callback_retry_s * 1000)) if error else None
 
     def report_ready(self) -> None:
         """Send READY to the supervisor, and schedule a retry of any failed callbacks."""
@@ -101,26 +86,13 @@ class Functions:
             for callback, error in self._callbacks.errors.items()
         }
         described = [each.describe() for each in self.handlers]
-        self._channel.send(
-            protocol.READY, described, errors, self._callbacks.before_successor, self._plans
-        )
+        self._channel.send(protocol.READY, described, errors, self._callbacks.before_successor)
         if errors:
             threading.Thread(target=self._retry, name="tremula-start-up", daemon=True).start()
 
     def shut_down(self) -> None:
         for error in self._callbacks.shut_down(self._call_back):
             self._log("shut-down failed", error)
-
-    def _hold(self, reason: CallbackFailed) -> Failed | Postponed:
-        """Return the outcome for a function whose start-up callback has failed.
-
-        With `runtime = "declared"`, every function depends on every callback. They are then
-        postponed, so that they do not all use up their attempts.
-        """
-        hold_ms = round(self._site.callback_retry_s * 1000)
-        if project.is_declared():
-            return Postponed(hold_ms)
-        return Failed(str(reason), hold_handler_ms=hold_ms)
 
     def _retry(self) -> None:
         time.sleep(self._site.callback_retry_s)

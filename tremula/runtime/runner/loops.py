@@ -12,7 +12,6 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
-from contextvars import copy_context
 from math import inf
 from typing import Any, Final, NoReturn
 
@@ -38,12 +37,6 @@ class _TrioLoop:
         if self._has_thread.acquire(blocking=False):
             threading.Thread(target=self._run, name="tremula-trio", daemon=True).start()
         return self._started.result()[1]
-
-    def take_this_thread(self, rest: Callable[[], object]) -> NoReturn:
-        """Run the loop here, and `rest` in a new thread."""
-        self._has_thread.acquire()
-        threading.Thread(target=copy_context().run, args=[rest], name="tremula-runner").start()
-        self._run()
 
     def call_soon(self, function: Callable[..., object], *args: object) -> None:
         self._started.result()[0].run_sync_soon(function, *args)

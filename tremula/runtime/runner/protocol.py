@@ -9,7 +9,7 @@ If the supervisor has settings for them, each gets [SETTINGS, value] first. From
     [LOADING, name]         it is about to import this
     [REFUSED, text]
     [LOADED, [handler, ...], [plan, ...], [warning, ...], the site's details,
-     [source file, ...], [temporary folder, ...]]
+     [source file, ...]]
 
 It then forks a child for each three descriptors that it receives: the keeper's socket, the runner's
 socket and the `Board`. To a runner:
@@ -20,14 +20,13 @@ socket and the `Board`. To a runner:
     [RECALL, hook]          end its attempts that wait for an event loop, without an outcome
     [VALUES, read id, [value or nil, ...] or nil]      nil declines the read
     [START_RUNS]            run the `on=` starters of the workflows
-    [EXIT, seconds, last]   run the shut-down callbacks, wait this long for threads, and exit;
-                            `last` says that the supervisor is stopping
+    [EXIT, seconds]         run the shut-down callbacks, wait this long for threads, and exit
 
 From a runner:
 
     [LOADING, name]         an import or a start-up callback with its own time limit begins
-    [READY, [handler, ...], {start-up callback: error}, [shut-down callback without overlap, ...],
-     [plan, ...]]           again after each retry of a start-up callback
+    [READY, [handler, ...], {start-up callback: error}, [shut-down callback without overlap, ...]]
+                            again after each retry of a start-up callback
     [SET_POLICY, id, policy]
     [REPORT, id, text, percent or nil]
     [LOG, id or 0, level, message, fields]
@@ -50,8 +49,6 @@ import mmap
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-ROLE_VARIABLE: Final = "_TREMULA_WORKER_ROLE"
-"""Tells the worker's command to be another process than the supervisor: a role and descriptors."""
 TEMPLATE: Final = "template"
 RUNNER: Final = "runner"
 FORK: Final = b"."

@@ -26,7 +26,7 @@ import resource
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Coroutine, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -38,7 +38,6 @@ from tremula.runtime.calls.attempt import Function, call_async
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded, outcome_to_wire
 from tremula.runtime.calls.tracebacks import error_text
-from tremula.runtime.loading.plans import FunctionPlan
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.processes.frames import pack
 from tremula.runtime.project import Loop
@@ -70,12 +69,11 @@ class _Runner:
         self,
         site: Site,
         handlers: Sequence[Handler],
-        plans: Sequence[FunctionPlan],
         channel: Channel,
         board: Board,
     ) -> None:
         self._site = site
-        self._functions = Functions(site, handlers, plans, channel)
+        self._functions = Functions(site, handlers, channel)
         self._cleanup = Cleanup()
         self._channel = channel
         self._key_requests = KeyRequests(channel)
@@ -94,7 +92,6 @@ class _Runner:
         self._variables = copy_context()
         self._cleanup.after_startup()
         self._functions.report_ready()
-        self._threads.is_used = threading.current_thread() is not threading.main_thread()
         # Start no reader thread until attempts run concurrently, because a job that runs alone may
         # need to be the only thread.
         while not (self._exit or self._threads.is_used):
@@ -106,8 +103,7 @@ class _Runner:
             self._threads.serve_as_main()
         self._functions.shut_down()
         self._site.close()
-        threads_s, is_last = self._exit
-        self._cleanup.before_exit(threads_s, is_last=is_last)
+        self._cleanup.before_exit(*self._exit)
 
     def on_signal(self, number: int, _frame: object) -> None:
         """Interrupt the stopped attempts, whichever signal has arrived.
@@ -129,7 +125,7 @@ class _Runner:
 
     def _receive(self) -> None:
         """Wait for messages and handle them. A closed socket counts as EXIT."""
-        messages = self._channel.receive() or [(protocol.EXIT, 0, False)]
+        messages = self._channel.receive() or [(protocol.EXIT, 0)]
         for message in messages:
             if message[0] == protocol.EXIT:
                 self._exit = message[1:]
@@ -369,13 +365,11 @@ class _Runner:
             self._channel.write_soon(frame)
 
 
-def run_attempts(
-    site: Site, handlers: Sequence[Handler], plans: Sequence[FunctionPlan], channel: int, board: int
-) -> NoReturn:
+def run_attempts(site: Site, handlers: Sequence[Handler], channel: int, board: int) -> NoReturn:
     """Serve the supervisor, and exit without returning into the template's frames."""
     os.set_inheritable(channel, False)
     os.set_inheritable(board, False)
-    runner = _Runner(site, handlers, plans, Channel(channel), Board.open(board))
+    runner = _Runner(site, handlers, Channel(channel), Board.open(board))
     for number in (*SUPERVISORS_SIGNALS, STOP_SIGNAL):
         replace_handler(number, runner.on_signal)
     with suppress(OSError):  # when memory runs out, the kernel should spare the supervisor
@@ -383,16 +377,9 @@ def run_attempts(
     faulthandler.enable(2)
     with suppress(AttributeError):  # a kill must not lose what the code has printed
         sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    if site.needs_trio_in_main_thread():
-        loops.TRIO.take_this_thread(partial(_exit_after, runner.run))
-    _exit_after(runner.run)
-
-
-def _exit_after(run: Callable[[], None]) -> NoReturn:
-    """Call `run`, and end the process with a status that says whether it has raised."""
     status = 1
     try:
-        run()
+        runner.run()
         status = 0
     except BaseException:
         log.exception("a process of the worker has failed")

@@ -27,14 +27,13 @@ class Site(ABC):
 
     command: Sequence[str]  # starts another process with this site
     details: object = None  # what the supervisor learns about the code, besides its handlers
-    warnings: Sequence[str] = ()  # about the code as a whole
     adopts_orphans = True  # unless the supervisor does
     fails_late_jobs = (
         False  # async ones that return after their timeout; released nodes accept them
     )
     outcome_bytes_max = FRAME_BYTES_MAX // 2
     callback_s_max: float | None = None
-    """With a limit, a failed start-up callback holds only its handlers, and is retried."""
+    """With a limit, a failed start-up callback holds the handlers, and is retried."""
     callback_retry_s = 0.0
 
     @abstractmethod
@@ -58,9 +57,6 @@ class Site(ABC):
 
     def start_span(self, request: AttemptRequest, event: Event, relay: Relay | None) -> Span | None:
         return None
-
-    def needs_trio_in_main_thread(self) -> bool:
-        return False
 
     async def start_runs(self, handlers: Sequence[Handler], channel: int) -> None:
         """Run the `on=` starters of the workflows, until the descriptor is readable."""

@@ -26,11 +26,10 @@ from functools import partial
 from typing import Any, NoReturn
 
 from tremula.runtime.calls.logs import log
-from tremula.runtime.interpreter import FILES_VARIABLE
+from tremula.runtime.interpreter import ROLE_VARIABLE
 from tremula.runtime.interpreter.modules import imported_modules, is_user_file, namespace_of
-from tremula.runtime.interpreter.preloading import Forks
-from tremula.runtime.loading.decisions import preloading
-from tremula.runtime.loading.plans import FunctionPlan, make_plans
+from tremula.runtime.interpreter.preloading import prepare_forks
+from tremula.runtime.loading.plans import make_plans
 from tremula.runtime.loading.program import Handler, WorkerError, check_project
 from tremula.runtime.loading.saved_code import discard_saved_code, save_code, use_saved_code
 from tremula.runtime.processes.end_proof import ENDED
@@ -38,7 +37,7 @@ from tremula.runtime.processes.frames import pack
 from tremula.runtime.processes.keeper_main import CAUGHT, NEW_SESSION, Keeper
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.channel import Channel
-from tremula.runtime.runner.protocol import FORK_SAVED, ROLE_VARIABLE, RUNNER
+from tremula.runtime.runner.protocol import FORK_SAVED, RUNNER
 from tremula.runtime.runner.runner import flush_output, run_attempts
 from tremula.runtime.runner.signals import SUPERVISORS_SIGNALS
 from tremula.runtime.runner.site import Site
@@ -70,7 +69,7 @@ class Role:
         """Become a runner or a template."""
         if self._name == RUNNER:
             use_saved_code()
-            run_attempts(site, _load(site, is_template=False), (), *self._descriptors)
+            run_attempts(site, _load(site), *self._descriptors)
         try:
             _load_and_serve(site, self._channel)
         except WorkerError as error:
@@ -83,10 +82,9 @@ def given_role() -> Role | None:
     return None if given is None else Role(*given.split())
 
 
-def _load(site: Site, *, is_template: bool) -> Sequence[Handler]:
+def _load(site: Site) -> Sequence[Handler]:
     check_project()
-    with preloading().importing(is_template=is_template):
-        return site.load()
+    return site.load()
 
 
 def _load_and_serve(site: Site, channel: Channel) -> NoReturn:
@@ -95,50 +93,37 @@ def _load_and_serve(site: Site, channel: Channel) -> NoReturn:
     fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC if sys.platform == "linux" else 0)
     folder = os.getcwd()
-    handlers = _load(site, is_template=True)
-    plans = make_plans(handlers)
-    forks = preloading().prepare_forks(descriptor)
+    handlers = _load(site)
+    is_shared, warnings = prepare_forks()
     flush_output()
-    if forks is not Forks.ALL:
+    if not is_shared:
         save_code([each.function.__module__ for each in handlers])
     fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)
-    channel.write(_describe(site, handlers, plans))
-    files = [] if forks is Forks.ALL else preloading().share_files()
-    if forks is not Forks.NONE:
-        run = partial(_run_fork, site, handlers, plans)
+    channel.write(_describe(site, handlers, warnings))
+    if is_shared:
         gc.freeze()  # so that collections in the runners do not copy these pages
-        _serve(descriptor, run, site.adopts_orphans, only_once=forks is Forks.FIRST)
+        _serve(descriptor, partial(run_attempts, site, handlers), site.adopts_orphans)
     os.chdir(folder)  # the import may have left the folder in which the command finds the code
-    for each in (descriptor, *files):
-        os.set_inheritable(each, True)
-    os.environ[FILES_VARIABLE] = " ".join(map(str, files))
+    os.set_inheritable(descriptor, True)
     arguments = [str(descriptor), str(site.adopts_orphans), *site.command]
     os.execv(sys.executable, [sys.executable, "-P", "-m", __name__, *arguments])
 
 
-def _run_fork(
-    site: Site, handlers: Sequence[Handler], plans: Sequence[FunctionPlan], channel: int, board: int
-) -> NoReturn:
-    preloading().after_fork()
-    run_attempts(site, handlers, plans, channel, board)
-
-
-def _describe(site: Site, handlers: Sequence[Handler], plans: Sequence[FunctionPlan]) -> bytes:
+def _describe(site: Site, handlers: Sequence[Handler], warnings: Sequence[str]) -> bytes:
     routes = [each.describe() for each in handlers]
     files = [namespace_of(name).get("__file__") for name in imported_modules()]
     user_files = {os.path.abspath(each) for each in files if is_user_file(each)}
     return pack(
         protocol.LOADED,
         routes,
-        plans,
-        [*preloading().warnings, *site.warnings],
+        make_plans(handlers),
+        warnings,
         site.details,
         [*map(os.fsencode, user_files)],
-        [*map(os.fsencode, preloading().temporary_folders)],
     )
 
 
-def _serve(descriptor: int, run: Run, adopts_orphans: bool, *, only_once: bool = False) -> None:
+def _serve(descriptor: int, run: Run, adopts_orphans: bool) -> NoReturn:
     """Fork children, and exit when the supervisor closes the socket or dies."""
     supervisor = socket.fromfd(descriptor, socket.AF_UNIX, socket.SOCK_STREAM)
     supervisor.setblocking(True)  # the code may have set a default timeout
@@ -160,9 +145,6 @@ def _serve(descriptor: int, run: Run, adopts_orphans: bool, *, only_once: bool =
                 _keep(run, adopts_orphans, *descriptors)
             for each in descriptors:
                 os.close(each)
-            if only_once:
-                supervisor.close()
-                return
     except OSError as error:
         log.error("cannot start a process: %s", error)
     os.killpg(0, signal.SIGKILL)  # with whatever the import has started

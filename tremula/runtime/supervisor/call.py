@@ -46,7 +46,6 @@ class SupervisedCall:
     cancel_signal: CancelSignal | None = None  # of its job
     cancels_task = False  # whether a cancelled job's async function is cancelled at once
     placement = "process"  # of a job; see job_pool.py
-    may_move = True  # whether it runs in another kind of process, instead of waiting for its own
     has_overlap = False  # whether it is a job that may run beside its next attempt
     output_max = 4096  # characters that `report` keeps
     # The pool sets these:

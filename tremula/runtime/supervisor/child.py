@@ -212,13 +212,13 @@ class Child:
         call.stop_number = self._stops_sent
         self.send(protocol.STOP, call.id, call.is_overdue)
 
-    def retire(self, within_s: float = inf, *, is_last: bool = False) -> None:
+    def retire(self, within_s: float = inf) -> None:
         """Take no more calls, and exit after the last one. The caller enforces `within_s`."""
         self._is_retired = True
         if len(self.calls) == len(self._held) and not self.is_doomed:
             self.was_dismissed = True
             threads_s = 0 if self._held else min(self._limits.threads_s_max, within_s / 2)
-            self.send(protocol.EXIT, threads_s, is_last)
+            self.send(protocol.EXIT, threads_s)
             exit_s = self._limits.exit_s_max if self.is_ready else 0
             self._kill_at = min(self._kill_at, trio.current_time() + exit_s)
 
@@ -395,7 +395,6 @@ class Child:
         described: Sequence[object],
         errors: Mapping[str, str],
         before_successor: Sequence[str],
-        plans: Sequence[object],
     ) -> None:
         """Handle READY, and send the waiting calls.
 
@@ -414,8 +413,6 @@ class Child:
             if has_new_errors or not is_same_code:
                 return self.kill()
             self.predecessor = None
-        if is_same_code:
-            self.template.set_plans(plans)
         self.is_ready = True
         self.started.set()
         if not self.was_dismissed:

@@ -2,7 +2,7 @@
 
 With PROCESS, a sync job has a process to itself, and async jobs share a few. Any other placement
 names one process, which its jobs keep even while it is idle, and with it their globals. Jobs for
-which the limits allow no other process run in that of SHARED, or wait if they may not move.
+which the limits allow no process wait.
 
 `Pool` starts and watches the processes, and this subclass chooses among them. It inherits
 `template` (the process that has imported the code, and forks the others), `_general` (the processes
@@ -12,7 +12,6 @@ that are being replaced because sync code was interrupted there).
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 import trio
@@ -25,7 +24,6 @@ from tremula.runtime.supervisor.queueing_child import QueueingChild
 from tremula.runtime.supervisor.settings import ProcessLimits
 
 PROCESS: Final = "process"
-SHARED: Final = "shared"
 _ASYNC: Final = "async"
 ISOLATED_MAX: Final = 8  # concurrent processes for jobs whose shared process has died
 RESTART_DELAY_MS: Final = 2_000  # for a job whose process did not start
@@ -41,21 +39,8 @@ class JobPool(Pool):
     ) -> None:
         super().__init__(limits, nursery, observer)
         self.child_class = QueueingChild if limits.saves_processes else Child
-        self.fallback: Pool | None = None  # takes the jobs for which no process starts
         self.has_async_limit = False  # there may be far more async jobs than processes
         self._named: dict[str, Child] = {}  # by placement
-
-    def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
-        is_here = call in self._waiting or any(call.id in each.calls for each in self.children)
-        if is_here or self.fallback is None:
-            super().stop(call, kill_after_s)
-        else:
-            self.fallback.stop(call, kill_after_s)
-
-    def use_one_process(self) -> None:
-        """Let any process take any job from now on, because a second one does not start."""
-        self._limits = replace(self._limits, alone_max=0)
-        self._general = self._isolated = [*dict.fromkeys(self._general + self._isolated)]
 
     def _choose(self, call: SupervisedCall) -> Child | None:
         """Return a process for a job, or None if the job must wait. Hot path.
@@ -89,26 +74,20 @@ class JobPool(Pool):
         return child
 
     def _placement_within_limits(self, call: SupervisedCall, is_async: bool) -> str | None:
-        """Return the job's own placement, another if the limits require it, or None to wait.
+        """Return the job's placement, or None if the limits make it wait.
 
         `alone_max` limits the processes with one sync job each, and `shared_max` those for async
         jobs.
         """
         limits = self._limits
-        if limits.alone_max <= 0:  # there is only one process
-            if call.may_move or is_async or call.placement != PROCESS:
-                return SHARED
-            return None if any(each.calls for each in self._general) else PROCESS
         if call.placement != PROCESS:
             return call.placement
         if is_async and not limits.shared_max:
-            return SHARED if call.may_move else _ASYNC
+            return _ASYNC
         if is_async or len(self._general) < limits.alone_max:
             return PROCESS
         alone = sum(not each.is_shared for each in self._general if each.calls)
-        if alone < limits.alone_max:
-            return PROCESS
-        return SHARED if call.may_move else None
+        return PROCESS if alone < limits.alone_max else None
 
     def _choose_named(self, placement: str) -> Child | None:
         child = self._named.get(placement)
@@ -121,7 +100,7 @@ class JobPool(Pool):
         return child
 
     def _find_idle(self) -> Child | None:
-        reserved = self._named.values() if self._limits.alone_max else ()
+        reserved = self._named.values()
         return next((each for each in self._general if each.is_idle and each not in reserved), None)
 
     def _find_least_busy(self) -> Child | None:
@@ -155,21 +134,11 @@ class JobPool(Pool):
             self._place_waiting()
 
     def _repeat(self, call: SupervisedCall, fate: Fate) -> None:
-        """Hand a job without an outcome to the fallback pool, or back to its queue."""
-        if fate is Fate.NOT_STARTED and self.fallback is not None and call.may_move:
-            return self.fallback.start(call)
+        """Hand a job without an outcome back to its queue."""
         # Its process has died, whichever job was the cause. It runs alone next time.
         if fate in (Fate.SUSPECTED, Fate.INNOCENT):
             self._add_suspect(call)
         call.on_end(Postponed(RESTART_DELAY_MS if fate is Fate.NOT_STARTED else 0))
-
-    def _tend(self) -> bool:
-        has_more = super()._tend()
-        if self.fallback is not None and not self.can_start:
-            waiting, self._waiting = self._waiting, {}
-            for call in waiting:
-                self._repeat(call, Fate.NOT_STARTED)
-        return has_more
 
 
 def _is_loop_busy(child: Child) -> bool:

@@ -110,12 +110,12 @@ class Pool(ABC):
         """Return whether the next attempt of a job or a handler is isolated."""
         return subject in self._suspects
 
-    async def close(self, *, is_last: bool = True) -> None:
-        """Let all processes exit, and wait for them. `is_last` says that no others follow."""
+    async def close(self) -> None:
+        """Let all processes exit, and wait for them."""
         self._is_closing = True
         children = list(self.children)
         for child in children:
-            child.retire(trio.current_effective_deadline() - trio.current_time(), is_last=is_last)
+            child.retire(trio.current_effective_deadline() - trio.current_time())
         self._has_work.set()
         for child in children:
             await child.ended.wait()

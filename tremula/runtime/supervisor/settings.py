@@ -26,7 +26,7 @@ class ProcessLimits:
     max_memory: int | None = None
     kill_memory: int | None = None
     shared_max: int = field(default_factory=core_count)  # processes for async jobs alone
-    alone_max: float = inf  # sync jobs that have a process to themselves; further ones share
+    alone_max: float = inf  # sync jobs that have a process to themselves; further ones wait
     saves_processes: bool = False  # quick sync jobs queue in one, and new ones start gradually
     start_s_min: float = 10.0
     restart_s_first: float = 0.1  # the backoff after a process did not start

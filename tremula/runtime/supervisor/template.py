@@ -21,7 +21,7 @@ import trio
 
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes
-from tremula.runtime.interpreter import FILES_VARIABLE
+from tremula.runtime.interpreter import ROLE_VARIABLE
 from tremula.runtime.loading.plans import FunctionPlan, plan_of_group, warnings_of
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.end_proof import WorkerRecord
@@ -71,19 +71,17 @@ class NotLoaded(WorkerError):
 async def start_template(
     command: Sequence[str],
     folder: str | None = None,
-    files: Sequence[int] = (),
     *,
     settings: object = None,
     environment: Mapping[str, str] | None = None,
     spawn: Callable[..., Awaitable[trio.Process]] = trio.lowlevel.open_process,
 ) -> Template:
-    """`files` are the descriptors of the supervisor's `SharedFiles`. Raises OSError."""
+    """Start a template process. Raises OSError."""
     ours, theirs = socket.socketpair()
     theirs.setblocking(True)
     variables = {
         **(os.environ if environment is None else environment),
-        protocol.ROLE_VARIABLE: f"{protocol.TEMPLATE} {theirs.fileno()}",
-        FILES_VARIABLE: " ".join(map(str, files)),
+        ROLE_VARIABLE: f"{protocol.TEMPLATE} {theirs.fileno()}",
     }
     with ours, theirs:
         process = await spawn(
@@ -91,7 +89,7 @@ async def start_template(
             cwd=folder,
             stdin=subprocess.DEVNULL,
             env=variables,
-            pass_fds=[theirs.fileno(), *files],
+            pass_fds=[theirs.fileno()],
             start_new_session=True,
         )
         return Template(process, ours.dup(), settings)
@@ -114,7 +112,6 @@ class Template(trio.abc.AsyncResource):
         self.is_outdated = False  # a runner has imported other functions
         self.start_s_max = START_S_MAX  # for a runner
         self.files: Sequence[bytes] = ()  # of the user's modules
-        self.temporary_folders: Sequence[bytes] = ()  # to remove after the last runner
         self._warnings: Sequence[str] = ()
         self._described: Sequence[Any] = ()
         self._fork_request = protocol.FORK
@@ -143,8 +140,8 @@ class Template(trio.abc.AsyncResource):
         """Store the fields of a LOADED message. Each of `described` is a `Handler.describe()`."""
         self._described = described
         self.dispatch = Dispatch((names, in_group) for _, names, *_, in_group in described)
-        self.set_plans(plans)
-        self._warnings, self.details, self.files, self.temporary_folders = others
+        self._set_plans(plans)
+        self._warnings, self.details, self.files = others
         by_queue: dict[str, list[tuple[str | None, Route]]] = {}
         for queue, names, is_async, policy, declaration, in_group in described:
             if is_async:
@@ -159,8 +156,7 @@ class Template(trio.abc.AsyncResource):
         except ValueError as error:
             raise WorkerError(str(error)) from None
 
-    def set_plans(self, plans: Sequence[Any]) -> None:
-        """Each runner reports them again, because its start-up callbacks may change a guess."""
+    def _set_plans(self, plans: Sequence[Any]) -> None:
         self.plans = [FunctionPlan(*each) for each in plans]
         self.plan_by_route = {each.route: each for each in self.plans if each.route}
         for route, functions in self.dispatch.groups.items():
@@ -169,7 +165,7 @@ class Template(trio.abc.AsyncResource):
 
     @property
     def warnings(self) -> list[str]:
-        """The warnings about missing declarations."""
+        """The warnings about the code and its declarations."""
         return [*self._warnings, *warnings_of(self.plans)]
 
     def has_handlers(self, described: Sequence[Any]) -> bool:

@@ -17,8 +17,6 @@ from typing import Any, Final
 import trio
 
 from tremula.runtime.api.decorators import LOOP
-from tremula.runtime.calls.logs import log
-from tremula.runtime.loading.callbacks import name_of
 from tremula.runtime.loading.decisions import decide_loop
 from tremula.runtime.project import Decision, Loop
 from tremula.runtime.tasks.asyncio_thread import AsyncioTask
@@ -65,17 +63,12 @@ class HookLoops:
         self._own = own
         self._asyncio_loop = asyncio_loop
         self._token = trio.lowlevel.current_trio_token()
-        self._decided: dict[int, Decision] = {}  # by the id of the function
 
     def decide(self, function: Callable[..., Any]) -> Decision:
         """Return a function's loop, which is the program's unless it declares another."""
         if self._own is not None and getattr(function, LOOP, None) is None:
             return Decision(self._own, _BY_PROGRAM)
-        if id(function) not in self._decided:
-            self._decided[id(function)] = decided = decide_loop(function)
-            if decided.warning:
-                log.warning("%s: %s", name_of(function), decided.warning)
-        return self._decided[id(function)]
+        return decide_loop(function)
 
     def start(self, loop: Loop, function: Callable[[], object]) -> AsyncioTask | TrioTask:
         """Start a function that does not raise."""

@@ -97,8 +97,7 @@ class ProgramHookWorker:
         async with AsyncExitStack() as stack:
             if self._runs_callbacks:
                 access = AsyncioAccess(self._asyncio_loop) if self._own_loop != "trio" else None
-                functions = [each.function for each in self._handlers]
-                await stack.enter_async_context(started_up(functions, access))
+                await stack.enter_async_context(started_up(access))
             if stand_in := ProgramHookWorker.stand_in:
                 hooks = [hook[0].function for hook in self._hooks.values()]
                 stack.enter_context(stand_in(hooks, self._asyncio_loop))

@@ -25,7 +25,6 @@ from tremula.django.loading import import_task_modules
 from tremula.django.management.service import ServiceCommand, find_backend
 from tremula.django.project_hooks import imported_hooks
 from tremula.django.worker import NO_SIGNAL_NOTE, Worker, program_of, run_in_threads
-from tremula.runtime import project
 from tremula.runtime.calls.logs import log, worker_log_handler
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.supervisor.settings import (
@@ -122,12 +121,7 @@ class Command(ServiceCommand):
         try:
             supervise(program, settings, os.environ)
         except WorkerError as error:
-            if _needing_processes(options) or not _seems_to_need_threads():
-                raise CommandError(str(error)) from None
-        else:
-            return
-        log.warning("continuing with --threads, because the project opens a port on import")
-        _work_in_threads(workers, options)
+            raise CommandError(str(error)) from None
 
     def _begin(self, workers: list[Worker], options: dict[str, Any]) -> None:
         """Print the queues, and start to move the tasks that are stored under their other names."""
@@ -138,15 +132,6 @@ class Command(ServiceCommand):
         self.stdout.flush()
         for worker in workers:
             worker.start_adopting(unprefixed=options["adopt_unprefixed"])
-
-
-def _seems_to_need_threads() -> bool:
-    """Return whether the project's import has opened a port, which no child can open too."""
-    if not project.guesses_preloading():
-        return False
-    from tremula.runtime.compat.import_state import has_listener
-
-    return has_listener()
 
 
 def _needing_processes(options: dict[str, Any]) -> list[str]:

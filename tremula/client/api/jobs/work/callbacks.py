@@ -10,7 +10,7 @@ in a blocking program.
 
 import inspect
 import threading
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar, copy_context
 from functools import partial
@@ -37,7 +37,7 @@ class _Workers:
         self._count = 0
         self.variables: dict[ContextVar[Any], object] = {}  # that the start-up callbacks have set
 
-    def add(self, call: RunCallback, functions: Sequence[object]) -> None:
+    def add(self, call: RunCallback) -> None:
         with self._lock:
             self._count += 1
             before = copy_context()
@@ -46,10 +46,8 @@ class _Workers:
                 if variable not in before or before[variable] is not value:
                     self.variables[variable] = value
             CALLED_DIRECTLY.clear()  # one callback may call another
-            for error in filter(None, map(self._callbacks.error_for, functions)):
+            if error := self._callbacks.error:
                 raise error.__cause__ or error
-            for error in self._callbacks.errors.values():
-                log.error("a start-up callback failed", exc_info=error.__cause__)
 
     def remove(self, call: RunCallback) -> None:
         with self._lock:
@@ -64,17 +62,15 @@ _WORKERS: Final = _Workers()
 
 
 @asynccontextmanager
-async def started_up(
-    functions: Sequence[object], access: AsyncioAccess | None
-) -> AsyncIterator[None]:
-    """Raise the error of a start-up callback that shares a module with one of the functions."""
+async def started_up(access: AsyncioAccess | None) -> AsyncIterator[None]:
+    """Run the callbacks around the block. Raises the error of a start-up callback."""
     if not CALLBACKS or CALLED_DIRECTLY:  # then the program takes care of them
         yield
         return
     call = partial(_call_back, access, trio.lowlevel.current_trio_token())
     await trio.lowlevel.checkpoint()
     try:
-        await trio.to_thread.run_sync(_WORKERS.add, call, functions, abandon_on_cancel=True)
+        await trio.to_thread.run_sync(_WORKERS.add, call, abandon_on_cancel=True)
         yield
     finally:
         with trio.move_on_after(SHUT_DOWN_S_MAX, shield=True):

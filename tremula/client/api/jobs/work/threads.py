@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import copy_context
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
@@ -35,8 +35,7 @@ from tremula.runtime.calls.logs import WorkerLog, log
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.loading.callbacks import name_of
-from tremula.runtime.loading.decisions import decide_loop
-from tremula.runtime.loading.plans import injection_warning
+from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.loading.routes import policy_of, stacked_jobs
 from tremula.runtime.project import Loop, check_settings
 from tremula.runtime.tasks.callables import errors_in, is_async, is_wrong_loop, validate_callable
@@ -62,7 +61,7 @@ class _Route(NamedTuple):
     function: Function
     is_async: bool
     policy: Policy
-    loop: Callable[[], Loop]
+    loop: Loop
 
 
 class ThreadExecutor:
@@ -71,12 +70,12 @@ class ThreadExecutor:
     def __init__(
         self, client: Requesting, functions: Functions, asyncio_access: AsyncioAccess | None
     ) -> None:
+        check_settings()  # an invalid value must fail the worker, not its jobs
         self.functions: list[Function] = []
         try:
             self._routes = self._route_all(functions)
         except (TypeError, ValueError) as error:
             raise Malformed(f"work: {error}") from None
-        check_settings()  # an invalid value must fail the worker, not its jobs
         self._forms = client._load_job_forms()
         self._clients = self._forms.WorkerClients(client.settings, lambda: client)
         self._asyncio = asyncio_access
@@ -115,12 +114,9 @@ class ThreadExecutor:
         if problem := validate_callable(function):
             raise TypeError(f"{function!r} {problem}")
         self.functions.append(function)
-        if warning := injection_warning(function):
-            log.warning("%s: %s", name_of(function), warning)
         if getattr(function, ISOLATION, None) == "process":
             log.warning("%s: `work` has only one process; use tremula-worker", name_of(function))
-        loop = cache(partial(_loop_of, function))
-        return _Route(function, is_async(function), policy_of(function), loop)
+        return _Route(function, is_async(function), policy_of(function), choose_loop(function))
 
     def policy_of(self, job: Job) -> Policy | None:
         route = self._routes.find(job.name)
@@ -212,7 +208,7 @@ class ThreadExecutor:
                 return returned
             begun = returned
         access = self._asyncio
-        if access is not None and access.loop is None and route.loop() == "trio":
+        if access is not None and access.loop is None and route.loop == "trio":
             access = None
         async_job = job if access is None else access.wrap(job)
         if begun is not None:
@@ -281,14 +277,6 @@ async def _await_on_asyncio(
         raise
     outcome: Outcome = task.result()
     return outcome
-
-
-def _loop_of(function: Function) -> Loop:
-    decided = decide_loop(function)
-    if decided.warning:
-        log.warning("%s: %s", name_of(function), decided.warning)
-    loop: Loop = decided.value
-    return loop
 
 
 def _fail_unknown(names: list[str], job: Any) -> None:

@@ -351,7 +351,7 @@ async def work(
         tasks = [partial(start_runs, client, each) for each in starters_of(executor.functions)]
         is_simulated = client.settings is None
         runs_callbacks = how.get("callbacks", True) and not is_simulated
-        callbacks = started_up(executor.functions, asyncio_access)
+        callbacks = started_up(asyncio_access)
         try:
             async with callbacks if runs_callbacks else nullcontext():
                 await worker.run(stop, tasks)

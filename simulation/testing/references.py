@@ -4,8 +4,8 @@ The search follows the user's own code: globals, closures, imports, and those at
 and classes that the code names. It stops at libraries.
 
 It is a breadth-first search over live objects. `_follow` yields the neighbours of an object, and
-`_read` those that a function's bytecode mentions. `loops` and `shared_state` use the result to
-guess the function's event loop, and the state that it shares with others.
+`_read` those that a function's bytecode mentions. The simulator uses the result to find the
+loop of a scenario, and the modules whose start-up callbacks a hook needs.
 """
 
 import dis
@@ -20,7 +20,7 @@ from importlib.machinery import PathFinder
 from importlib.util import resolve_name
 from itertools import pairwise
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from tremula.runtime.interpreter.modules import (
     MODULE_VARS,
@@ -42,26 +42,17 @@ _CLASS_BASES: Final = vars(type)["__bases__"].__get__
 _CLASS_MODULE: Final = vars(type)["__module__"].__get__
 
 
-class Global(NamedTuple):
-    namespace_id: int
-    name: str
-
-
 class References:
     """What a function refers to, directly or through the user's other code."""
 
     def __init__(self, function: Any) -> None:
         self.user_modules: set[str] = set()
         self.libraries: set[str] = set()  # the full names of their modules
-        self.names: set[str] = {"__init__", "__call__", "__aenter__", "__aiter__", "__anext__"}
-        self.globals: dict[Global, object] = {}  # with their current values
-        self.assigned: set[Global] = set()
-        self.functions: list[FunctionType] = []  # the user's
+        self._names: set[str] = {"__init__", "__call__", "__aenter__", "__aiter__", "__anext__"}
         # The function's package is the user's code even if it is installed.
         self._package = str(getattr(function, "__module__", "")).partition(".")[0]
         self._namespaces: list[Mapping[str, Any]] = []
         seen: dict[int, object] = {}
-        self.objects = seen.values()
         pending = deque([function])
         while pending and len(seen) < _OBJECTS_MAX:
             if id(value := pending.popleft()) not in seen:
@@ -70,10 +61,8 @@ class References:
                     pending += self._follow(value)
             # Continue with those attributes of the user's modules and classes that the code names.
             if not pending:
-                named = (each[name] for each in self._namespaces for name in self.names & {*each})
+                named = (each[name] for each in self._namespaces for name in self._names & {*each})
                 pending += [each for each in named if id(each) not in seen]
-        for each in self._namespaces:  # attributes of modules and classes are variables too
-            self.globals |= {Global(id(each), name): each[name] for name in self.names & {*each}}
 
     def _follow(self, value: Any) -> Iterator[object]:
         kind, module = type(value), module_of(value)  # isinstance would wake a lazy proxy
@@ -82,7 +71,6 @@ class References:
         if kind is FunctionType:
             yield from (value.__closure__, value.__defaults__, value.__kwdefaults__)
             if is_users:
-                self.functions.append(value)
                 yield from self._read(value.__code__, namespace)
         elif is_users and issubclass(kind, ModuleType | type):
             self._namespaces.append(_CLASS_VARS(value) if issubclass(kind, type) else namespace)
@@ -103,19 +91,11 @@ class References:
 
     def _read(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
         """Record the names in some bytecode, and yield the globals and modules that it loads."""
-        self.names.update(code.co_names)
+        self._names.update(code.co_names)
         steps = instructions(code)
         for index, (before, step) in enumerate(pairwise(steps), 1):
-            if step.opname in ("LOAD_GLOBAL", "STORE_GLOBAL"):
-                self.globals[Global(id(namespace), step.argval)] = namespace.get(step.argval)
-            if step.opname == "STORE_GLOBAL":
-                self.assigned.add(Global(id(namespace), step.argval))
-            elif step.opname == "LOAD_GLOBAL":
+            if step.opname == "LOAD_GLOBAL":
                 yield namespace.get(step.argval)
-            elif step.opname in ("LOAD_ATTR", "LOAD_METHOD") and code.co_name != "<module>":
-                self.names.add(f"{before.argval}.{step.argval}")
-            elif step.opname == "GET_AITER":
-                self.names.add("async for")
             elif step.opname == "IMPORT_NAME":  # preceded by its level and the names after `import`
                 with suppress(ImportError, SyntaxError, OSError):  # the function will report it
                     relative = "." * steps[index - 2].argval + step.argval
