@@ -22,8 +22,9 @@ COMMITS: Final = {
     13: "72d1a3fe",
     14: "408c1f2f",
     15: "07aca86b",
+    16: "632416dff",
 }
-"""Releases 0.2.0 to 0.8.0, by their entry version."""
+"""Releases 0.2.0 to 0.9.0, by their entry version."""
 ENTRY_VERSION: Final = max(COMMITS)
 CACHE: Final = ROOT / ".pytest_cache" / "releases" / sys.implementation.cache_tag
 """All tests share one copy of a release, so that its bytecode is compiled once."""

@@ -1,4 +1,4 @@
-"""A worker for test_cleanup_upgrade.py, which runs with release 0.8 too.
+"""A worker for test_cleanup_upgrade.py, which runs with earlier releases too.
 
 Each step appends its name to a file. The bug is gone once the file `repaired` exists.
 """
@@ -20,13 +20,28 @@ def note(file: str, name: str, kills: bool = False) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def is_repaired(file: str) -> bool:
+    return Path(file).with_name("repaired").exists()
+
+
 @tremula.workflow(QUEUE)
 def order(run: tremula.BlockingRun, file: str) -> None:
     run.step("charge", note, file, "charge")
     run.wait_for_signal("go")
+    if file.endswith("fallback"):
+        try:
+            if not is_repaired(file):
+                raise KeyError("price")
+        except KeyError:
+            run.step("default", note, file, "default")
+        run.step("bill", note, file, "bill")
+        run.step("book", note, file, "book", cancellable=False)
+        run.wait_for_signal("again")
     try:
-        if not Path(file).with_name("repaired").exists():
+        if not is_repaired(file):
             raise KeyError("address")
+        if file.endswith("continued"):
+            run.wait_for_signal("packed")
         run.step("ship", note, file, "ship")
     except Exception:
         run.step("refund", note, file, "refund", file.endswith("killed"))

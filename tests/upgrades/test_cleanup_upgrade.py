@@ -1,4 +1,4 @@
-"""A run keeps the rule for cleanup with which it began, across workers and releases."""
+"""A run that has cleaned up does not continue unasked, whichever release began it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.upgrades.refunding_flows import QUEUE
 from tests.upgrades.releases import uses_new_entries
 
 pytestmark = pytest.mark.slow
-NEW_DEFAULTS = {"TREMULA_DEFAULTS": "0.9"}
+FORCE = "only a forced retry"
 
 
 @asynccontextmanager
@@ -46,58 +46,87 @@ async def begin(client: Any, file: Path) -> Any:
     return handle
 
 
-async def refund(handle: Any, file: Path) -> None:
+async def advance(handle: Any, file: Path, step: str = "refund") -> None:
     await handle.signal("go")
-    await until(lambda: "refund" in file.read_text())
+    await until(lambda: step in file.read_text())
     await suspended(handle)
 
 
-async def test_a_run_keeps_the_rule_of_its_first_worker(tmp_path: Path) -> None:
-    """Runs of release 0.8 continue. That of the new default stops, even after a kill -9."""
-    old = previous_release(tmp_path / "release", 15)
-    files = [tmp_path / name for name in ("refunded by 0.8", "begun by 0.8", "plain", "killed")]
+@pytest.mark.parametrize("version", [15, 16])
+async def test_a_run_of_an_earlier_release_stops_after_its_cleanup(
+    tmp_path: Path, version: int
+) -> None:
+    """Release 0.8 marked nothing, and 0.9 let such runs continue. A fallback stops no run."""
+    old = previous_release(tmp_path / "release", version)
+    repaired = tmp_path / "repaired"
+    files = {name: tmp_path / name for name in ("refunded", "begun", "fallback", "killed")}
     async with RealCluster(tmp_path, "a", environment=old) as cluster:
         async with connect(str(cluster.endpoint("a")), None) as client, worker(cluster, old):
-            runs = [await begin(client, file) for file in files[:2]]
-            await refund(runs[0], files[0])
+            runs = {name: await begin(client, file) for name, file in files.items()}
+            await advance(runs["refunded"], files["refunded"])
+            await advance(runs["fallback"], files["fallback"], "book")
         await cluster.stop("a")
         cluster.nodes["a"].environment = {}
         await cluster.start("a")
         async with connect(str(cluster.endpoint("a")), None) as client:
             await until(lambda: uses_new_entries(client))
-            runs = [client.job(QUEUE, each.id) for each in runs]
-            async with worker(cluster, {}):
-                runs.append(await begin(client, files[2]))
-            async with worker(cluster, NEW_DEFAULTS) as process:
-                await refund(runs[1], files[1])
-                await refund(runs[2], files[2])
-                killed = await begin(client, files[3])
-                (tmp_path / "repaired").touch()
-                for run in runs:
-                    await run.signal("again")
-                    await run.wait(timeout=LONG)
-                (tmp_path / "repaired").unlink()
-                await killed.signal("go")
+            runs = {name: client.job(QUEUE, each.id) for name, each in runs.items()}
+            fallback = runs.pop("fallback")
+            async with worker(cluster, {}) as process:
+                await advance(runs["begun"], files["begun"])
+                await runs["killed"].signal("go")
                 await process.wait()
-            (tmp_path / "repaired").touch()
+            repaired.touch()
             async with worker(cluster, {}):
-                await fails(killed, "only a forced retry")
-    shipped = ["charge", "refund", "ship"]
-    assert [file.read_text().split() for file in files] == [shipped] * 3 + [shipped[:2]]
+                await fallback.signal("again")
+                await fallback.wait(timeout=LONG)
+                for name, run in runs.items():
+                    await run.signal("again")
+                    await fails(run, FORCE)
+                    await run.retry()
+                    await fails(run, FORCE)
+                    assert files[name].read_text().split() == ["charge", "refund"]
+                    await run.retry(force=True)
+                    await run.wait(timeout=LONG)
+    assert files["fallback"].read_text().split() == ["charge", "default", "bill", "book", "ship"]
 
 
-async def test_a_held_upgrade_keeps_the_older_rule(tmp_path: Path) -> None:
-    """The worker warns, and the confirmation does not change a run that has begun."""
+async def test_a_run_that_has_continued_under_0_9_stops(tmp_path: Path) -> None:
+    """It was refunded, and then waited for the packing."""
+    file = tmp_path / "continued"
+    async with (
+        RealCluster(tmp_path, "a") as cluster,
+        connect(str(cluster.endpoint("a")), None) as client,
+    ):
+        async with worker(cluster, previous_release(tmp_path / "release", 16)):
+            handle = await begin(client, file)
+            await advance(handle, file)
+            (tmp_path / "repaired").touch()
+            await handle.signal("again")
+            await until(lambda: has_entry(handle, "packed"))
+            await suspended(handle)
+        async with worker(cluster, {}):
+            await handle.signal("packed")
+            await fails(handle, FORCE)
+    assert file.read_text().split() == ["charge", "refund"]
+
+
+async def has_entry(handle: Any, name: str) -> bool:
+    return any(name in each["name"] for each in (await handle.timeline())["entries"])
+
+
+async def test_the_rule_applies_once_an_upgrade_from_0_8_is_confirmed(tmp_path: Path) -> None:
+    """Until then the worker warns, because the cluster cannot mark a cleanup."""
     held = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": "15"}
     async with (
         RealCluster(tmp_path, "a", environment=held) as cluster,
         connect(str(cluster.endpoint("a")), None) as client,
-        worker(cluster, NEW_DEFAULTS),
+        worker(cluster, {}),
     ):
         handle = await begin(client, tmp_path / "calls")
-        await refund(handle, tmp_path / "calls")
+        await advance(handle, tmp_path / "calls")
         await client.request("upgrade.confirm")
         (tmp_path / "repaired").touch()
         await handle.signal("again")
-        await handle.wait(timeout=LONG)
-    assert (tmp_path / "worker.log").read_text().count("retry_after_cleanup stays true") == 1
+        await fails(handle, FORCE)
+    assert (tmp_path / "worker.log").read_text().count("retry_after_cleanup has no effect") == 1

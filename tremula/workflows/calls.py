@@ -106,14 +106,15 @@ class JournaledCall(ABC):
                 self.is_cancellable,
                 receipts,
             ]
-            if self.swallowed or (not journal.retry_after_cleanup and journal.is_blank):
-                details += [journal.retry_after_cleanup, self.swallowed]
+            if self.swallowed or journal.must_record_rule:
+                details += [not journal.must_record_rule, self.swallowed]
             args = (*args, details, *last)
         try:
             number, state = await self.attempt.send(request, *args)
         except REFUSALS:
             journal.receipts += receipts
             raise
+        journal.must_record_rule = False
         entry = ReplayEntry(self.name, self.kind, number, state, fingerprint=self.fingerprint)
         entry.is_cleanup = self.is_cleanup
         journal.entries[self.name] = entry

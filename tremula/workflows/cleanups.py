@@ -7,7 +7,7 @@ attempt. The function would then ship the order that its `except` block has refu
 So a step, a call or a child that handles such an exception is *marked* before it starts. If the
 function continues after the handler, the exception was *swallowed*, and the mark names the entry
 that follows. A replay has *skipped* a mark unless it makes that call under an exception again, or
-arrives at the following entry. The run's recorded rule says whether it may then continue.
+arrives at the following entry. It then continues only with `retry_after_cleanup`.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from typing import Any, Final, NamedTuple
 from tremula.limits.workflows import RECEIPTS_MAX
 from tremula.runtime import project
 from tremula.runtime.tasks.callables import errors_in
-from tremula.values import hazards
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.entries import ReplayEntry
 from tremula.workflows.failures import CallHistory
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import LoopRuntime
 from tremula.workflows.types import LookAhead
+from tremula.workflows.unmarked_cleanups import find_unmarked
 
 BRANCH_WAIT_S: Final = 1.0  # for another task to reach its cleanup in a replay
 BRANCH_SLEEP_S: Final = 5.0  # the same while a task sleeps, if that timer was not recorded
@@ -40,34 +40,28 @@ _CONTINUED: Final = (
     "this has cleaned up after an exception, and the run has continued although a replay did not"
     " raise that exception again"
 )
-_HAZARD: Final = (
-    "a run has continued after it had cleaned up for an exception outside a step, so it may rely on"
-    " work that it has undone: set retry_after_cleanup to false, or give the step harmless=True"
-)
-_HELD: Final = "retry_after_cleanup stays true for this run, until the upgrade to 0.9 is confirmed"
+_HELD: Final = "retry_after_cleanup has no effect until the upgrade to 0.9 is confirmed"
 
 
-def declared_rule(of_workflow: bool | None) -> bool | None:
-    """Return `retry_after_cleanup` as the workflow or else this process sets it, if either does."""
-    if of_workflow is not None:
-        return of_workflow
-    value = project.setting("retry_after_cleanup")
-    return None if value is None else value == "true"
-
-
-async def apply_rule(journal: Journal, declared: bool | None) -> None:
-    """Give a new run its rule, or end the attempt of one that waits for a forced retry."""
+async def apply_rule(journal: Journal, of_workflow: bool | None) -> None:
+    """Decide whether a run may continue after a cleanup, or end one that needs a forced retry."""
     attempt = journal.attempt
     if journal.needs_force:  # the error stays, because callers branch on its type
         job = await attempt.read("job.show", attempt.queue, attempt.job_id)
         cause = job["failures"][-1]["error"] if job["failures"] else ""
         raise attempt.give_up(cause.removesuffix(_NOT_FORCED) + _NOT_FORCED)
-    if declared is not False or not journal.is_blank:
+    of_project = project.setting("retry_after_cleanup") == "true"
+    if of_project if of_workflow is None else of_workflow:
+        return  # unless the run has recorded the opposite
+    if not journal.begun.has_cleanups:
+        if journal.is_blank:
+            attempt.warn(_HELD)
         return
-    if journal.begun.has_cleanups:
-        journal.retry_after_cleanup = False
-    else:
-        attempt.warn(_HELD)
+    journal.retry_after_cleanup = False
+    if not journal.has_cleanup_rule:
+        # A recorded rule would say that all of its cleanup is marked.
+        journal.unmarked_cleanups = find_unmarked(journal.replay.recorded)
+        journal.must_record_rule = not journal.unmarked_cleanups
 
 
 class _Handler(NamedTuple):
@@ -81,19 +75,18 @@ class _Handler(NamedTuple):
 class Cleanups:
     """The marks of earlier attempts, and the calls that handle an exception in this one."""
 
-    def __init__(
-        self, journal: Journal, history: CallHistory, look_ahead: LookAhead, *, is_declared: bool
-    ) -> None:
-        """`is_declared` says whether the workflow or this process sets `retry_after_cleanup`."""
+    def __init__(self, journal: Journal, history: CallHistory, look_ahead: LookAhead) -> None:
         self._journal = journal
         self._attempt = journal.attempt
         self._runtime = journal.attempt.runtime
         self._history = history
         self._look_ahead = look_ahead
-        self._is_declared = is_declared
         marked = [each for each in journal.replay.recorded if each.is_after_exception]
         self._marked = {each.name for each in marked}
-        self._unreached = {each.name: each for each in marked if each.warning != _CONTINUED}
+        if journal.retry_after_cleanup:
+            marked = [each for each in marked if each.warning != _CONTINUED]
+        stops = sorted([*marked, *journal.unmarked_cleanups], key=lambda each: each.number)
+        self._unreached = {each.name: each for each in stops}
         self._in_handlers: set[JournaledCall] = set()  # of cancellations or unexplained exceptions
         self._errors: dict[JournaledCall, list[BaseException]] = {}  # the unexplained ones
         self._unswallowed: dict[JournaledCall, _Handler] = {}
@@ -101,6 +94,8 @@ class Cleanups:
 
     def opened(self, call: JournaledCall) -> None:
         """Note which exception a call handles. Hot path."""
+        if self._unreached and call.name not in self._marked:
+            self._unreached.pop(call.name, None)  # it may be an ordinary call
         handled = call.inherited_error if call.handled_error is None else call.handled_error
         if handled is None:
             self._in_cancelled_tasks.clear()
@@ -231,9 +226,9 @@ class Cleanups:
         return bool(earlier and await self._look_ahead(earlier))
 
     async def _pass(self, skipped: list[ReplayEntry]) -> None:
-        """Stop the run, or report that it continues."""
+        """Stop the run, or note in its timeline that it continues."""
         journal = self._journal
-        if not (journal.retry_after_cleanup and self._report_hazard()):
+        if not journal.retry_after_cleanup:
             await journal.send_notes(with_receipts=True)
             await self._attempt.send("workflow.abort", [], True, True)
             raise self._attempt.give_up(_SKIPPED.format(skipped[0].name))
@@ -241,14 +236,6 @@ class Cleanups:
             self._unreached.pop(entry.name, None)
             journal.warn(entry.name, _CONTINUED)
         await journal.send_notes()
-
-    def _report_hazard(self) -> bool:
-        """Return False if `strict` refuses it. A rule that is set, or recorded against it, wins."""
-        try:
-            hazards.report("continued_after_cleanup", _HAZARD, only_warns=self._is_declared)
-        except hazards.HazardError:  # the function would take it for a reason to clean up
-            return False
-        return True
 
 
 def _is_from_group(error: BaseException | None) -> bool:

@@ -47,7 +47,7 @@ class _DryRun(Execution):
         )
         journal.cursors = {}
         journal.swallowed = []
-        super().__init__(journal, _never_nested, strict_replay=False, has_rule=False)
+        super().__init__(journal, _never_nested, strict_replay=False)
         self.is_found: bool | None = None
         self._wanted = wanted
         self._calls = 0

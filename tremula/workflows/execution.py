@@ -52,15 +52,12 @@ _OTHER_ARGUMENTS: Final = (
 class Execution:
     """One call of the workflow function."""
 
-    def __init__(
-        self, journal: Journal, look_ahead: LookAhead, *, strict_replay: bool, has_rule: bool
-    ) -> None:
-        """`has_rule` says whether the workflow or this process sets `retry_after_cleanup`."""
+    def __init__(self, journal: Journal, look_ahead: LookAhead, *, strict_replay: bool) -> None:
         self.journal = journal
         self.attempt = journal.attempt
         self.names = CallNames(self.attempt)
         self.history = CallHistory(self.attempt.runtime)
-        self.cleanups = Cleanups(journal, self.history, look_ahead, is_declared=has_rule)
+        self.cleanups = Cleanups(journal, self.history, look_ahead)
         self.cancellation = Cancellation(journal, look_ahead)
         self.unawaited: dict[str, None] = {}
         self._runtime = self.attempt.runtime

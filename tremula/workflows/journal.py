@@ -69,7 +69,10 @@ class Journal:
         self.since = origin or attempt.job_id  # the revision after which waits see events
         self.cursors: dict[On, int] = {}  # the same for sources that a wait has consumed
         self.has_deadline = False
-        self.retry_after_cleanup = True  # the run's rule; see cleanups.py
+        self.retry_after_cleanup = True  # this and the next four: see cleanups.py
+        self.has_cleanup_rule = False
+        self.must_record_rule = False  # with the next write
+        self.unmarked_cleanups: list[ReplayEntry] = []
         self.needs_force = False  # an earlier attempt has stopped the run after its cleanup
         self.status: str | None = None  # as the function has last set it
         self.tags = RunTags(attempt, is_supported=self.begun.has_cleanups)  # both since version 16
@@ -91,6 +94,7 @@ class Journal:
         self.tags.stored.update(page.get("tags", ()))
         self.has_deadline = page.get("deadline_ms") is not None
         self.retry_after_cleanup = page.get("retry_after_cleanup", True)
+        self.has_cleanup_rule = page.get("has_cleanup_rule", not self.retry_after_cleanup)
         self.needs_force = page.get("is_compensated", False)
         self.replay = JournalReplay(self.entries.values())
         restart = self.entries.get(RESTART_ENTRY)

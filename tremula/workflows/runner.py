@@ -82,11 +82,8 @@ async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) 
 async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> Any:
     attempt = journal.attempt
     look_ahead = partial(dry_run.look_ahead, partial(_call_function, definition, job), journal)
-    rule = cleanups.declared_rule(definition.retry_after_cleanup)
-    await cleanups.apply_rule(journal, rule)
-    execution = Execution(
-        journal, look_ahead, strict_replay=definition.strict_replay, has_rule=rule is not None
-    )
+    await cleanups.apply_rule(journal, definition.retry_after_cleanup)
+    execution = Execution(journal, look_ahead, strict_replay=definition.strict_replay)
     ended = await execution.run(partial(_complete, definition, job, execution, journal))
     errors = list(errors_in(ended.error)) if isinstance(ended, outcome.Error) else []
     expected = (Exception, RunCancelled, attempt.runtime.cancelled_errors)

@@ -50,12 +50,13 @@ class Rule(NamedTuple):
 
     retry_after_cleanup: bool = True
     needs_force: bool = False
+    is_stored: bool = False
 
 
 def rule_of(connection: apsw.Connection, run_id: int) -> Rule:
     query = "SELECT retry_after_cleanup, needs_force FROM workflow_cleanup_rules WHERE id = ?"
     row = connection.execute(query, (run_id,)).get
-    return Rule() if row is None else Rule(*map(bool, row))
+    return Rule() if row is None else Rule(bool(row[0]), bool(row[1]), is_stored=True)
 
 
 def forbid_retries(apply: ApplyContext, run_id: int) -> None:

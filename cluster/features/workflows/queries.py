@@ -85,6 +85,7 @@ def timeline(
         "deadline_ms": deadline_ms,
         "is_compensated": retries.needs_force(connection, run),
         "retry_after_cleanup": rule.retry_after_cleanup,
+        "has_cleanup_rule": rule.is_stored,
         "waiting": [number for (number,) in waiting],
         "is_redacted": False,
         "is_trimmed": job.is_trimmed,

@@ -95,11 +95,6 @@ WORKFLOW_MUTANTS = [
         SHIPPED, pinned=QUIET,
     ),
     Mutant(
-        edit("a_run_forgets_its_rule", details.store,
-             "cleanups.forbid_retries(apply, run.id)", "pass"),
-        SHIPPED, pinned=QUIET,
-    ),
-    Mutant(
         edit("a_sibling_swallows_an_exception", Cleanups._follows,
              "if origin is handler.task:", "if True:"),
         SHIPPED, pinned=QUIET,

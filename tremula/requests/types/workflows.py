@@ -39,7 +39,7 @@ class CallDetails(NamedTuple):
     is_cancellable: Annotated[bool, Doc("Its branch has not received the run's cancellation.")]
     receipts: Receipts
     retry_after_cleanup: Annotated[
-        bool, Doc("The run's first entry records it. With `swallowed`, since entry version 16.")
+        bool, Doc("The run records a `false`. With `swallowed`, since entry version 16.")
     ] = True
     swallowed: Annotated[
         list[Count], Doc("The numbers of the entries whose `swallowed_at` is this entry.")
@@ -171,7 +171,8 @@ class Timeline(TypedDict):
     tags: list[str]
     deadline_ms: Time | None
     is_compensated: Annotated[bool, Doc("Whether a retry of this dead run needs `force`.")]
-    retry_after_cleanup: Annotated[bool, Doc("The rule that its first entry has recorded.")]
+    retry_after_cleanup: Annotated[bool, Doc("False once a worker has recorded that rule.")]
+    has_cleanup_rule: Annotated[bool, Doc("Whether it has that record, or was ever stopped.")]
     waiting: Annotated[list[int], Doc("The numbers of all entries that are waiting.")]
     is_redacted: Annotated[bool, Doc("Whether the caller may not read the event behind the run.")]
     is_trimmed: Annotated[bool, Doc("Whether it has lost its journal to a limit on retention.")]

@@ -54,7 +54,6 @@ def loop() -> str:
 @pytest.fixture
 def play(loop: str, monkeypatch: pytest.MonkeyPatch) -> Play:
     monkeypatch.setenv("TREMULA_LOOP", loop)
-    monkeypatch.setenv("TREMULA_DEFAULTS", "0.9")
     monkeypatch.setenv(FIXED, "")
     done: list[str] = []
 
@@ -198,21 +197,19 @@ def test_ordinary_programs_continue(play: Play, loop: str) -> None:
 @pytest.mark.parametrize(
     ("function", "variables", "ships"),
     [
-        (order, {"DEFAULTS": ""}, True),
-        (order, {"DEFAULTS": "", "STRICT": "true"}, True),
-        (order, {"DEFAULTS": "", "STRICT": "0.9"}, False),
+        (order, {"STRICT": "false"}, False),
         (order, {"RETRY_AFTER_CLEANUP": "true"}, True),
         (lenient, {}, True),
     ],
 )
-def test_the_older_rule_continues_with_a_hazard(
+def test_a_run_continues_only_if_that_is_declared(
     play: Play,
     monkeypatch: pytest.MonkeyPatch,
     function: Any,
     variables: dict[str, str],
     ships: bool,
 ) -> None:
-    """`strict = "0.9"` refuses that, unless an option asks for it."""
+    """Its timeline then says so."""
     for name, value in variables.items():
         monkeypatch.setenv(f"TREMULA_{name}", value)
 
@@ -223,10 +220,8 @@ def test_the_older_rule_continues_with_a_hazard(
         assert shop.done == REFUNDED + ["ship"] * ships
         timeline = await handle.timeline()
         refund = timeline["entries"][1]
-        assert (timeline["retry_after_cleanup"], refund["is_after_exception"]) == (True, True)
+        assert (timeline["retry_after_cleanup"], refund["is_after_exception"]) == (ships, True)
         assert ("has continued" in (refund["warning"] or "")) == ships
-        await shop.cluster.sleep(2)
-        assert "continued_after_cleanup" in str(await shop.client.hooks.list())
 
     play(test)
 
@@ -234,7 +229,7 @@ def test_the_older_rule_continues_with_a_hazard(
 async def test_an_operator_sees_the_cause_and_the_remedy(endpoint: str) -> None:
     """Retries without force keep the error and its type."""
 
-    @workflow("undone", retry_after_cleanup=False)
+    @workflow("undone")
     async def flow(run: Run) -> None:
         try:
             await run.step("parse", int, "x", raises=ValueError)
