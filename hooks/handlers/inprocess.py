@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from types import coroutine
-from typing import Any, Final
+from typing import Any, TypeGuard
 
 import trio
 
@@ -41,18 +41,16 @@ from tremula.runtime.calls.hazard_reporter import OnHazard
 from tremula.runtime.calls.limits import within_limits
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.calls.series import SERIES_MS_MAX
+from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.loading.registry import Function, Registry
 from tremula.runtime.loading.routes import policy_of
 from tremula.runtime.runner.dispatch import Dispatch
 from tremula.runtime.runner.order_watch import OrderWatch
 from tremula.runtime.tasks.callables import is_async
 from tremula.runtime.tasks.cancel_signal import CancelSignal
+from tremula.runtime.tasks.wrong_loop import WrongLoop
 from tremula.values.hazards import log_once
 from tremula.values.traceparent import normalized
-
-INLINE_ADVICE: Final = (
-    'set loop="asyncio" or loop="trio" in its decorator; an embedded node has only trio'
-)
 
 
 class InlineRunner(Runner):
@@ -191,8 +189,17 @@ async def _call(function: Function, context: HookContext, attempt: Attempt) -> O
     # The handler may move the deadline of its own scope, but not of this one.
     with trio.move_on_at(scope.deadline):
         async with forward_cancellation(attempt, scope.cancel):
-            return await deadline.under_trio(begun, context, INLINE_ADVICE)
+            outcome = await deadline.under_trio(begun, context)
+            if _was_kept_from_asyncio(function, outcome):
+                return replace(outcome, error=f"{outcome.error}; an embedded node has only trio")
+            return outcome
     return deadline.failure()
+
+
+def _was_kept_from_asyncio(function: Function, outcome: Outcome) -> TypeGuard[Failed]:
+    if not (isinstance(outcome, Failed) and isinstance(outcome.cause, WrongLoop)):
+        return False
+    return outcome.cause.loop == "trio" and choose_loop(function) == "asyncio"
 
 
 @coroutine

@@ -24,7 +24,6 @@ import trio
 from hooks.configuration.config import with_registered
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.sections import HooksConfig
-from hooks.handlers.inprocess import INLINE_ADVICE
 from simulation.node.machine import Machine, ProcessKilled
 from simulation.testing.callbacks import Callback, preset_globals, without_faked
 from simulation.testing.module_copies import execute_copy
@@ -35,7 +34,7 @@ from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import CALLBACKS
 from tremula.runtime.loading.declarations import unstacked
 from tremula.runtime.loading.registry import Function, Registry
-from tremula.runtime.tasks.callables import is_wrong_loop
+from tremula.runtime.tasks.wrong_loop import wrong_loop_behind
 
 HookSource = ModuleType | str | Callable[..., Any]
 
@@ -238,7 +237,7 @@ def _describe_outcome(problem: BaseException) -> str:
         return "stopped (timeout, or its partition was lost)"
     if isinstance(problem, Crashed):
         return f"crashed {problem.moment}"
+    if wrong_loop := wrong_loop_behind(problem):
+        return f"failed, because {wrong_loop}"
     text = f"{type(problem).__name__}: {problem}"
-    if is_wrong_loop(problem):
-        return f"raised {text[:200]}; {INLINE_ADVICE}"
     return f"raised {text}" if len(text) < 200 else f"raised {text[:200]}..."

@@ -28,9 +28,10 @@ from tremula.errors import Rejected
 from tremula.events import calls, sources
 from tremula.events.topics import Pattern
 from tremula.limits.events import REPLY_MS_MAX
-from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.tasks.callables import is_async
+from tremula.runtime.tasks.wrong_loop import WrongLoop
 from tremula.testing.fake_attempt import FakeAttempt, R
 from tremula.testing.fake_hooks import FakeHooks, HookRun
 from tremula.testing.fake_jobs import SubmittedJob
@@ -304,6 +305,8 @@ class FakeCluster:
         for attempt in attempts:
             begun = None if is_async(attempt.function) else await in_thread(attempt.call)
             outcome = begun if isinstance(begun, Outcome) else await attempt.finish(begun)
+            if isinstance(outcome, Failed) and isinstance(outcome.cause, WrongLoop):
+                outcome.cause.add_note("An async test ignores `loop`, and uses its own.")
             ran.append(attempt.settle(outcome, raise_errors=raise_errors))
         return ran
 

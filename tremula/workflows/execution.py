@@ -26,6 +26,7 @@ from tremula.effects import Effect
 from tremula.limits.workflows import RESTART_SOURCES_MAX
 from tremula.runtime.api.exceptions import Snooze
 from tremula.runtime.tasks.callables import errors_in
+from tremula.runtime.tasks.wrong_loop import wrong_loop_behind
 from tremula.workflows import deploys
 from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import JournaledCall
@@ -43,6 +44,7 @@ from tremula.workflows.task_scheduler import TaskScheduler
 from tremula.workflows.types import LookAhead, RunCancelled, StepFailed
 from tremula.workflows.waits import WaitCall
 
+_WRONG_LOOP_DELAY_MS: Final = 5_000
 _OTHER_ARGUMENTS: Final = (
     "a replay has passed other arguments than the recorded call had. Sort sets, and get times and"
     " random values from steps"
@@ -77,6 +79,7 @@ class Execution:
             try:
                 return await function()
             except Exception as error:
+                await self._stop_if_on_wrong_loop(error)
                 self.cleanups.on_raised(error)
                 raise
 
@@ -123,6 +126,8 @@ class Execution:
         """Return or raise the outcome of a call. Hot path."""
         if isinstance(call, ChildrenCall) and not call.jobs and call.entry is None:
             return []
+        if call.entry is None and (handled := sys.exception()) is not None:
+            await self._stop_if_on_wrong_loop(handled)
         self._open(call)
         self.history.opened(call)
         self.cleanups.opened(call)
@@ -147,6 +152,19 @@ class Execution:
         finally:
             self.history.closed(call)
             self.scheduler.close(call, has_raised=has_raised)
+
+    async def _stop_if_on_wrong_loop(self, error: BaseException) -> None:
+        """Keep the function from cleaning up after an error that only says to declare its loop."""
+        wrong_loop = wrong_loop_behind(error)
+        if wrong_loop is None or not isinstance(self._runtime, LoopRuntime):
+            return
+        if not self.journal.replay.unreached:
+            raise self.attempt.give_up(f"WrongLoop: {wrong_loop}", wrong_loop)
+        # An earlier attempt came further, so the run can continue after a fix or a rollback.
+        name = next(iter(self.journal.replay.unreached))
+        self.journal.warn(name, f"a replay has stopped before this call, because {wrong_loop}")
+        await self.journal.send_notes()
+        raise self.attempt.postpone(str(wrong_loop), _WRONG_LOOP_DELAY_MS)
 
     async def _report_other_arguments(self, call: JournaledCall) -> None:
         self.journal.warn(call.name, _OTHER_ARGUMENTS)

@@ -66,4 +66,4 @@ class Worker(HookWorker):
         read_keys, is_local = CURRENT_CALL.get().read_keys, has_local_reads()
         context.usage.key_reader = lambda keys, may, done: read_keys(keys, may and is_local, done)
         function = self._handlers[request.handler][-1 if delivery.is_reset else 0].function
-        return await deadline.under_trio(call_async(function, context), context, "")
+        return await deadline.under_trio(call_async(function, context), context)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import trio
 
 from tremula.runtime.api.context import HookContext
-from tremula.runtime.calls.failures import LOOP_ADVICE, failure_of, with_loop_advice
+from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome
 from tremula.runtime.tasks.callables import ON_ASYNCIO
 
@@ -37,9 +37,7 @@ class Deadline:
         """Return the cancel scope for the context of `under_trio`."""
         return trio.CancelScope(deadline=trio.current_time() + self.left_s)
 
-    async def under_trio(
-        self, attempt: Awaitable[Outcome], context: HookContext, advice: str = LOOP_ADVICE["trio"]
-    ) -> Outcome:
+    async def under_trio(self, attempt: Awaitable[Outcome], context: HookContext) -> Outcome:
         """Await an attempt in the cancel scope of its context. Hot path."""
         outcome: Outcome | None = None
         scope = context.cancel_scope
@@ -52,12 +50,10 @@ class Deadline:
                 outcome = failure_of(error)
         if outcome is None:
             outcome = Failed("cancelled by its own cancel scope before its timeout")
-        if not isinstance(outcome, Failed):
-            return outcome
-        if scope.cancel_called and self.is_overdue():
+        if isinstance(outcome, Failed) and scope.cancel_called and self.is_overdue():
             exchange = context.exchange[-1] if context.exchange else None
             return replace(self.failure(), exchange=exchange)
-        return with_loop_advice(outcome, advice)
+        return outcome
 
     async def under_asyncio(self, attempt: Awaitable[Outcome]) -> Outcome:
         """Await an attempt in a task of its own. Hot path."""
@@ -70,8 +66,4 @@ class Deadline:
                 outcome = await attempt
         except BaseException as error:
             outcome = failure_of(error)
-        if not isinstance(outcome, Failed):
-            return outcome
-        if timeout.expired():
-            return self.failure()
-        return with_loop_advice(outcome, LOOP_ADVICE["asyncio"])
+        return self.failure() if isinstance(outcome, Failed) and timeout.expired() else outcome

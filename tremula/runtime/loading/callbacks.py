@@ -8,9 +8,9 @@ it succeeds, the later callbacks wait, and no hook or job may run.
 from collections.abc import Callable
 
 from tremula.runtime.api.decorators import CALLBACKS, OVERLAPPING
-from tremula.runtime.calls.failures import LOOP_ADVICE, failure_of, with_loop_advice
-from tremula.runtime.loading.decisions import choose_loop
+from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.tasks.callables import is_async
+from tremula.runtime.tasks.wrong_loop import needs_other_loop
 
 Callback = Callable[[], object]
 RunCallback = Callable[[Callback], object]
@@ -71,10 +71,10 @@ def _error_of(call: RunCallback, function: Callback) -> CallbackFailed | None:
     except CallbackFailed as failed:
         return failed
     except (Exception, SystemExit) as error:
-        advice = "declare it with `async def`"
-        if is_async(function):
-            advice = LOOP_ADVICE[choose_loop(function)]
-        reason = with_loop_advice(failure_of(error), advice).error
+        reason = failure_of(error).error
+        needs_loop = needs_other_loop(error, "trio") or needs_other_loop(error, "asyncio")
+        if needs_loop and not is_async(function):
+            reason += "; declare it with `async def`"
         named = CallbackFailed(f"callback {name_of(function)} failed: {reason}")
         named.__cause__ = error
         return named

@@ -19,6 +19,7 @@ from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
 from typing import Final, NoReturn, TypeVar
 
 from tremula.lazy_imports import trio
+from tremula.runtime.tasks.wrong_loop import wrong_loop_behind
 
 T = TypeVar("T")
 
@@ -31,12 +32,6 @@ _DEFERRED: Final = (
 
 ON_ASYNCIO: Final = ContextVar("on_asyncio", default=False)
 """Whether this is a user function that runs in the loop of `asyncio_thread`."""
-# Neither library has an exception type for being called under the other.
-_WRONG_LOOP: Final = (
-    "no running event loop", "no current event loop", "should be used inside a task",
-    "received unrecognized yield", "must be called from async context", "Task got bad yield",
-    "from a running event loop", "cannot call this from an async context",
-)  # fmt: skip
 
 
 class NotRun(TypeError):
@@ -58,9 +53,7 @@ def errors_in(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def is_wrong_loop(error: BaseException) -> bool:
-    """Return whether an error comes from asyncio code under trio, or the reverse."""
-    messages = [arg for each in errors_in(error) for arg in each.args if isinstance(arg, str)]
-    return any(text in message for message in messages for text in _WRONG_LOOP)
+    return wrong_loop_behind(error) is not None
 
 
 def validate_callable(function: object) -> str | None:
@@ -133,11 +126,16 @@ def running_future() -> Future[None]:
 async def resolve(result: object) -> object:
     """Await `result`, and what that returns, until it is a plain value. Raises NotRun.
 
-    Works under trio and under asyncio.
+    Works under trio and under asyncio, and raises WrongLoop if the code needs the other one.
     """
     while result is not None:
         if inspect.isawaitable(result):
-            result = await result
+            try:
+                result = await result
+            except Exception as error:
+                if wrong_loop := wrong_loop_behind(error):
+                    raise wrong_loop from wrong_loop.__cause__
+                raise
         elif not isinstance(result, Future):
             return _reject_deferred(result)
         elif trio.lowlevel.in_trio_task():

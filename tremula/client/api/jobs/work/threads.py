@@ -38,7 +38,8 @@ from tremula.runtime.loading.callbacks import name_of
 from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.loading.routes import policy_of, stacked_jobs
 from tremula.runtime.project import Loop, check_settings
-from tremula.runtime.tasks.callables import errors_in, is_async, is_wrong_loop, validate_callable
+from tremula.runtime.tasks.callables import errors_in, is_async, validate_callable
+from tremula.runtime.tasks.wrong_loop import WrongLoop
 
 if TYPE_CHECKING:  # slow to import
     from asyncio import AbstractEventLoop
@@ -46,7 +47,10 @@ if TYPE_CHECKING:  # slow to import
 FINAL_WAIT_S: Final = 0.75
 """Time for a function to exit after it was stopped. After that, it counts as stuck."""
 _THREAD_POLL_S: Final = 0.02
-_LOOP_ADVICE: Final = "Use open_asyncio_client for asyncio functions, or open_trio_client for trio."
+_LOOP_ADVICE: Final = (
+    "An async client ignores `loop`, and runs all functions on its own: use open_client,"
+    " open_asyncio_client for asyncio functions, or open_trio_client for trio."
+)
 _OUTCOMES: Final = {"ack": "succeeded", "nack": "failed", "dead": "failed", "later": "postponed"}
 
 
@@ -172,7 +176,8 @@ class ThreadExecutor:
         if attempt.is_stuck:
             await _wait_for_code(attempt, call)
         if isinstance(outcome, Failed):
-            if outcome.cause is not None and not outcome.is_logged and is_wrong_loop(outcome.cause):
+            has_own_loop = self._asyncio is None or self._asyncio.loop is not None
+            if isinstance(outcome.cause, WrongLoop) and has_own_loop and not outcome.is_logged:
                 outcome.cause.add_note(_LOOP_ADVICE)
                 outcome = replace(outcome, error=error_text(outcome.cause))
             log_failure(context, outcome)
