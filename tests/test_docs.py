@@ -24,6 +24,7 @@ from docs.tools import generate, python_reference
 from tests.harness.cli_node import run
 from tests.harness.growing_files import complete_lines
 from tests.harness.paths import ROOT
+from tests.harness.previous_release import released_pages
 from tests.harness.waiting import TIMEOUT_S
 from tests.runbooks.runbook import parse_steps
 
@@ -209,11 +210,16 @@ def _write_example(page: Path, folder: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
-def test_the_tour_of_the_readme_works(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_released", [False, True])
+def test_the_tour_of_the_readme_works(tmp_path: Path, is_released: bool) -> None:
     """On three real nodes, the first hook prints what is shown, and the other examples run."""
-    _write_example(README, tmp_path)
-    (commands,) = _commands(README)
-    steps = parse_steps(README.read_text())
+    page = README
+    if is_released:
+        page = tmp_path / README.name
+        page.write_text(released_pages(README.name).get(README.name) or pytest.skip("no history"))
+    _write_example(page, tmp_path)
+    (commands,) = _commands(page)
+    steps = parse_steps(page.read_text())
     session = ["sh", "-c", "\n".join(f"{step.command} 2>&1" for step in steps)]
     output = _dev(tmp_path, [session, *commands], "--hooks", "hooks.toml")
     shown = [line for step in steps for line in step.output]

@@ -13,6 +13,7 @@ The `console` blocks of a guide form one session on a new node. Use `sh` for wha
 - A command must succeed, unless the page shows `error:`, or has the comment "Exits with 1".
 - After the output "revision 12" or "job 12", the argument `12` stands for the real number.
 
+The last release's guides are checked too, because their programs must keep working.
 With `-s`, pytest prints the real output of each command.
 """
 
@@ -39,13 +40,17 @@ from cluster.cli.console.output import Output
 from cluster.cli.console.quantities import with_units
 from tests.harness.cli_node import run, running_node
 from tests.harness.paths import ROOT
+from tests.harness.previous_release import released_pages
 from tests.harness.waiting import TIMEOUT_S, until_sync
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tests.runbooks.runbook import Step, matches, parse_steps
 from tremula import open_client
 
 GUIDES = {page.stem: page.read_text() for page in sorted((ROOT / "docs/guides").glob("*.md"))}
-PAGES = {**GUIDES, "tutorial": (ROOT / "docs/tutorial.md").read_text()}
+RELEASED = {
+    f"released-{Path(path).stem}": text for path, text in released_pages("docs/guides").items()
+}
+PAGES = {**GUIDES, **RELEASED, "tutorial": (ROOT / "docs/tutorial.md").read_text()}
 PACKAGES = ("tremula", "cluster", "hooks", "pubsub", "simulation")
 READS = re.compile(
     r"cat |cluster \w+ (get|list|info|show|status|history|explain|story|map|timers|deliveries)\b"
@@ -186,15 +191,28 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Output, "__init__", as_on_a_terminal)
 
 
+def has_other_examples(released: str) -> bool:
+    """Check whether a guide of the last release has a session that today's does not repeat."""
+    current = GUIDES.get(released.removeprefix("released-"), "")
+    examples = [block for block in _BLOCK.findall(PAGES[released]) if block[1] != "sh"]
+    return examples != [block for block in _BLOCK.findall(current) if block[1] != "sh"]
+
+
+SESSIONS = [
+    page for page in (*GUIDES, *filter(has_other_examples, RELEASED)) if blocks(page, "console")
+]
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("terminal")
-@pytest.mark.parametrize("page", [page for page in GUIDES if blocks(page, "console")])
+@pytest.mark.parametrize("page", SESSIONS)
 def test_the_session_works(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each command prints what the guide shows."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    monkeypatch.setenv("TREMULA_DEFAULTS", "0.9")  # as all guides assume
+    if page in RELEASED:
+        monkeypatch.setenv("TREMULA_DEFAULTS", "0.9")  # as those guides assume
     monkeypatch.setenv("TREMULA_TIMEOUT", f"{TIMEOUT_S:g}s")
     with running_node(tmp_path, save_files(page, tmp_path)) as endpoint, ExitStack() as workers:
         monkeypatch.setenv("TREMULA_ENDPOINTS", endpoint)

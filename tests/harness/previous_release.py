@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import fcntl
+import io
 import subprocess
 import sys
+import tarfile
 import tempfile
 import tomllib
 from pathlib import Path
@@ -43,6 +45,17 @@ def previous_release(folder: Path, entry_version: int = ENTRY_VERSION) -> dict[s
     except UnknownCommit as error:
         pytest.skip(str(error))
     return {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
+
+
+def released_pages(*paths: str) -> dict[str, str]:
+    """Return the last release's Markdown files by their paths, or none without the history."""
+    command = ["git", "archive", COMMITS[ENTRY_VERSION], *paths]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        return {}
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        pages = [each for each in files if each.name.endswith(".md")]
+        return {each.name: files.extractfile(each).read().decode() for each in pages}
 
 
 class UnknownCommit(Exception):

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.core.machine.operations import VERSION
 from tests.harness.previous_release import previous_release
 from tests.runbooks.runbook import read_steps
 from tests.runbooks.site import Site
@@ -14,9 +15,9 @@ from tests.runbooks.site import Site
 def test_an_upgrade_is_rolled_back_and_then_confirmed(site: Site, tmp_path: Path) -> None:
     """`pip` only records the wheel's name, which decides the release that a node starts. It
     fails while the node runs."""
-    old = " ".join(map("=".join, previous_release(tmp_path / "release").items()))
+    old = " ".join(map("=".join, previous_release(tmp_path / "release", VERSION - 1).items()))
     start = "echo $$ > pid\n"
-    start += f'grep -qsF 0.9 installed || export {old}\nexec {sys.executable} -m cluster.cli "$@"'
+    start += f'grep -qsF 0.10 installed || export {old}\nexec {sys.executable} -m cluster.cli "$@"'
     site.set_up(start=False)
     for name in "abc":
         site.programs[name] = ("sh", "-c", start, "cluster")

@@ -16,7 +16,7 @@ from cluster.core.machine.operations import VERSION
 from tests.fuzz.examples import prepare
 from tests.harness.membership import add_learner, promote, remove
 from tests.harness.ports import HOST, free_ports
-from tests.harness.previous_release import ENTRY_VERSION, previous_release
+from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.upgrades.releases import restart
@@ -24,13 +24,14 @@ from tremula.client import Client
 from tremula.errors import Rejected, TremulaError
 from tremula.requests import REQUESTS, Kind
 
-HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": str(ENTRY_VERSION)}
+OLDER_FORMAT = VERSION - 1
+HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": str(OLDER_FORMAT)}
 NEVER_LEADS = {
     "TREMULA__RAFT__ELECTION_TIMEOUT_MIN_MS": "60000",
     "TREMULA__RAFT__ELECTION_TIMEOUT_MAX_MS": "120000",
 }
 OLDER_VERSIONS = [
-    pytest.param(version, marks=pytest.mark.full) for version in range(9, ENTRY_VERSION)
+    pytest.param(version, marks=pytest.mark.full) for version in range(9, OLDER_FORMAT)
 ]
 SHORT_LOG = "[raft]\nlog_bytes_max = 4194304\n"
 NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove", "certificate_role.set")
@@ -71,7 +72,7 @@ def read_tables(data_dir: Path) -> dict[str, tuple[str, list[Any]]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [*OLDER_VERSIONS, ENTRY_VERSION])
+@pytest.mark.parametrize("version", [*OLDER_VERSIONS, OLDER_FORMAT])
 async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path, version: int) -> None:
     """Every request is sent to a new leader, and must leave an old follower with the same state.
 
@@ -133,11 +134,11 @@ async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path, ver
 async def test_a_new_cluster_with_a_hold_can_include_the_last_release(tmp_path: Path) -> None:
     """Without the hold, its initial members would begin with the newest format."""
     cluster = RealCluster(tmp_path, environment=HOLD)
-    cluster.nodes["c"].environment = previous_release(tmp_path / "release")
+    cluster.nodes["c"].environment = previous_release(tmp_path / "release", OLDER_FORMAT)
     async with cluster, cluster.client("a") as client:
         await until(lambda: _lead(client, "a"))
         await client.put("k", b"1")
-        assert (await client.status())["entry_version"] == ENTRY_VERSION
+        assert (await client.status())["entry_version"] == OLDER_FORMAT
         await cluster.until_converged()
 
 
@@ -153,11 +154,11 @@ async def test_a_state_that_is_rebuilt_from_the_log_has_the_clusters_format(tmp_
         await cluster.start("c")
         async with cluster.client("c") as client:
             await client.put("k", b"1")
-            assert (await client.status())["entry_version"] == ENTRY_VERSION
+            assert (await client.status())["entry_version"] == OLDER_FORMAT
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [pytest.param(10, marks=pytest.mark.full), ENTRY_VERSION])
+@pytest.mark.parametrize("version", [pytest.param(10, marks=pytest.mark.full), OLDER_FORMAT])
 async def test_a_new_cluster_of_two_releases_agrees_without_a_hold(
     tmp_path: Path, version: int
 ) -> None:

@@ -22,7 +22,7 @@ from tests.cluster.gateway.http_client import Api
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import TIMEOUT_S, gateway_process
 from tests.harness.ports import free_port_numbers
-from tests.harness.previous_release import ENTRY_VERSION, previous_release
+from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
 from tests.upgrades.releases import restart
@@ -30,7 +30,7 @@ from tremula.client import ClientOptions
 from tremula.client.blocking import Client, open_client
 from tremula.effects import publish
 
-HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": str(ENTRY_VERSION)}
+HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": "15"}
 LIMITS = (
     "viewers_max=12",
     "connections_max=8",
@@ -288,7 +288,7 @@ async def test_streams_open_during_an_outage(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_viewers_move_between_connections_and_releases(tmp_path: Path) -> None:
     """A node of 0.8 never serves one viewer with another's ticket, and makes no keyed ticket."""
-    released = previous_release(tmp_path / "release")
+    released = previous_release(tmp_path / "release", 15)
     cluster = RealCluster(tmp_path / "cluster", ["a"])
     cluster.nodes["a"].environment = released
 
