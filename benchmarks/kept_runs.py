@@ -99,7 +99,7 @@ async def serve(folder: Path, runs: int) -> AsyncIterator[Client]:
     async with RealCluster(folder, names=("a",)) as cluster, cluster.client() as client:
         await client.request("job.set_budget", [LARGE_BUDGET])
         command = (str(cluster.endpoint("a")), folder, *SUPERVISED, "app")
-        with WorkerProcess(*command, TREMULA_DEFAULTS="0.9") as worker:
+        with WorkerProcess(*command) as worker:
             worker.wait_for("running up to")
             run_id = await fulfil(client)
             if runs:

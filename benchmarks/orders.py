@@ -60,8 +60,8 @@ CUSTOMERS, PRODUCTS, PRICE = 20_000, 1_000, 100
 BACKLOG, BATCH = 3_000, 100
 PROCESSES = 4  # of psycopg
 LONE_REQUESTS = 30
-QUORUM = {"TREMULA_RUNTIME": "declared"}
-LOCAL = {"TREMULA_DEFAULTS": "0.9"}
+QUORUM = {"TREMULA_LOCAL_READS": "false"}
+LOCAL = {"TREMULA_LOCAL_READS": "true"}
 ON_NODES = '[hooks]\nmodules = ["bench_code"]\n'
 PLACES = {"nodes": "on three nodes", "worker": "in one worker"}
 Order = tuple[int, list[int], str]  # its id, its products and its customer

@@ -189,7 +189,7 @@ def explain(connection: apsw.Connection, group: str, name: str | None = None) ->
         if times and None not in keeps:
             return f". Finished work is kept for {times}: see the `keep` of its function"
         kept += f" (or by some functions for {times})" if times else ""
-        remedy = 'set `keep` on its function, or `defaults = "0.9"` in its worker'
+        remedy = "set `keep` on its function, or use `cluster queue set --keep`"
     return (
         f". Finished work is kept for {kept}, and a run with an id for 1d from its start."
         f" To keep it longer, {remedy}"
