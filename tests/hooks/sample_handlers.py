@@ -27,13 +27,13 @@ def returns_effects(context: HookContext) -> list[Effect]:
     return [effects.put(f"seen/{context.key}", str(context.attempt))]
 
 
-@hook()
+@hook(loop="trio")
 async def is_async(context: HookContext) -> list[Effect]:
     await trio.lowlevel.checkpoint()
     return [effects.publish("seen", context.payload()["value"])]
 
 
-@hook()
+@hook(loop="trio")
 async def sleeps(context: HookContext) -> None:
     await trio.sleep(float(context.payload()["value"]))
 
@@ -55,7 +55,7 @@ async def blocks_its_loop(context: HookContext) -> None:
     time.sleep(600)  # noqa: ASYNC251 - blocks on purpose
 
 
-@hook()
+@hook(loop="trio")
 async def ignores_cancellation(context: HookContext) -> None:
     _announce_hang(context)
     while True:
@@ -142,7 +142,7 @@ def gives_up(context: HookContext) -> None:
     raise GiveUp("no such customer")
 
 
-@hook()
+@hook(loop="trio")
 async def gives_up_in_a_nursery(context: HookContext) -> None:
     async def fail() -> None:
         raise GiveUp("no such customer")
@@ -168,19 +168,19 @@ async def counts_a_batch_async(context: HookContext) -> list[Effect]:
     return _describe_batch(context)
 
 
-@hook()
+@hook(loop="trio")
 async def tells_its_deadline(context: HookContext) -> list[Effect]:
     left = context.cancel_scope.deadline - trio.current_time()
     return [effects.put("left", str(left))]
 
 
-@hook()
+@hook(loop="trio")
 async def cancels_itself(context: HookContext) -> None:
     context.cancel_scope.cancel()
     await trio.sleep(600)
 
 
-@hook()
+@hook(loop="trio")
 async def moves_its_deadline(context: HookContext) -> None:
     context.cancel_scope.deadline += 600
     await trio.sleep(600)
@@ -267,7 +267,7 @@ async def raises_a_base_async(context: HookContext) -> None:
     raise Enough("it is")
 
 
-@hook()
+@hook(loop="trio")
 async def interrupts_in_a_nursery(context: HookContext) -> None:
     async def fail() -> None:
         raise KeyboardInterrupt("enough")

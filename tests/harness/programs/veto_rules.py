@@ -20,7 +20,7 @@ def takes_a_millisecond(context: HookContext) -> None:
     time.sleep(0.001)
 
 
-@hook()
+@hook(loop="trio")
 async def waits_a_millisecond(context: HookContext) -> None:
     """Allow the write after a short delay, without blocking other calls."""
     await trio.sleep(0.001)

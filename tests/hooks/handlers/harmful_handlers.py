@@ -30,7 +30,7 @@ def once(topic: str, timeout_ms: int = LONG_TIMEOUT_MS) -> Callable[[F], F]:
     return hook(topic, start="earliest", timeout_ms=timeout_ms, retry_count=0)
 
 
-@hook("harm.good", start="earliest")
+@hook("harm.good", start="earliest", loop="trio")
 async def good(context: HookContext) -> list[Effect]:
     """Write a key. The harmful handlers must not affect this one."""
     await trio.lowlevel.checkpoint()

@@ -16,7 +16,7 @@ from tests.hooks.handlers.host_attempts import TIMED_OUT, overrun, run, running,
 from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition
 from tremula import HookContext, hook, put
-from tremula.runtime.calls.outcomes import Failed, FailureKind, Succeeded
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Postponed, Succeeded
 
 HANDLERS = """
 import asyncio, os, sys, time, trio
@@ -44,7 +44,7 @@ async def blocks(context):
     time.sleep(600)
 @hook(loop="trio")
 async def needs_asyncio(context): await asyncio.sleep(1)
-@hook(loop="asyncio")
+@hook()
 async def needs_trio(context): await trio.sleep(1)
 @hook(loop="uvloop")
 async def invalid(context): pass
@@ -100,7 +100,7 @@ async def test_an_asyncio_handler_fails_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_failed_start_up_holds_only_its_handlers_until_it_succeeds(tmp_path: Path) -> None:
+async def test_a_failed_start_up_holds_the_handlers_until_it_succeeds(tmp_path: Path) -> None:
     """Each callback succeeds once and in order, except those of a module that failed to load."""
     broken = "import os, tremula\ntremula.on_startup(lambda: os._exit(1))\n1 / 0"
     files, log = write(tmp_path, broken=broken, pool=CALLBACKS, handlers=HANDLERS), ListLog()
@@ -112,8 +112,9 @@ async def test_a_failed_start_up_holds_only_its_handlers_until_it_succeeds(tmp_p
 
     async with trio.open_nursery() as nursery:
         await nursery.start(host.run)
-        assert "callback connect timed out" in str(await run(host, "uses_pool"))
-        assert isinstance(await run(host, "sleeps"), Succeeded)
+        assert "callback connect timed out" in host.startup_errors["pool:connect"]
+        for name in ("uses_pool", "sleeps"):
+            assert isinstance(await run(host, name), Postponed)
         (tmp_path / "up").touch()
         await until(has_started)
         await host.shut_down()
@@ -144,17 +145,17 @@ from sniffio import current_async_library
 from tremula import hook, put
 @hook()
 async def plain(context): return put("loop", current_async_library())
-@hook(loop="trio")
+@hook(loop="asyncio")
 async def declared(context): return put("loop", current_async_library())
 """
 
 
 @pytest.mark.slow
-async def test_the_projects_loop_replaces_the_guess(tmp_path: Path) -> None:
+async def test_the_projects_loop_replaces_the_default(tmp_path: Path) -> None:
     """A function's own `loop=` overrides it."""
-    async with running(files=write(tmp_path, handlers=NAMES_ITS_LOOP), loop="asyncio") as host:
-        assert await run(host, "plain") == Succeeded((put("loop", "asyncio"),))
-        assert await run(host, "declared") == Succeeded((put("loop", "trio"),))
+    async with running(files=write(tmp_path, handlers=NAMES_ITS_LOOP), loop="trio") as host:
+        assert await run(host, "plain") == Succeeded((put("loop", "trio"),))
+        assert await run(host, "declared") == Succeeded((put("loop", "asyncio"),))
 
 
 BREAKS_THE_LOOP = """

@@ -13,7 +13,7 @@ import trio
 from tests.harness.cli_node import running_node
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import TIMEOUT_S, until
-from tremula import Closed, JobFailed, Vetoed, open_client
+from tremula import Closed, JobFailed, Vetoed, job, open_client
 
 DATABASE = """
 import os, asyncpg
@@ -61,7 +61,7 @@ async def fetch(context):
         first, second = await asyncio.gather(one.get(url), other.get(url))
         return [await first.text(), second.text]
 
-@job("q")
+@job("q", loop="trio")
 async def old(context):
     await trio.sleep(0.001)
     return (await context.client.get("fetched")).value.decode()
@@ -146,6 +146,7 @@ def test_a_blocking_worker_runs_asyncio_and_trio_functions(tmp_path: Path) -> No
         pause = asyncio.sleep(0.001, "asyncio")  # sleep: needs asyncio
         return await asyncio.gather(job.progress(50), pause)
 
+    @job("q", loop="trio")
     async def old(job: Any) -> str:
         await trio.sleep(0.001)  # sleep: needs trio
         return "trio"

@@ -262,7 +262,7 @@ def zero(context: HookContext) -> object:
     return True  # ignored
 
 
-@hook(keys="shop/", name="total", on_reset=zero, timeout="30s", partitions=1)
+@hook(keys="shop/", name="total", on_reset=zero, timeout="30s", partitions=1, loop="trio")
 async def add_balances(context: HookContext, change: Change[Account]) -> None:
     assert change.new is not None
     if change.new.owner == "hangs":

@@ -283,7 +283,7 @@ async def total(context: HookContext, changes: list[Change[int]]) -> Effect:
     return effects.increment("total", sum((each.new or 0) - (each.old or 0) for each in changes))
 
 
-@hook(keys="numbers/", scope="node")
+@hook(keys="numbers/", scope="node", loop="trio")
 async def everywhere(context: HookContext, change: Change[int]) -> None:
     await trio.lowlevel.checkpoint()
 

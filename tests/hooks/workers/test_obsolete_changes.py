@@ -44,7 +44,7 @@ def test_a_batch_without_effects_runs_again_if_a_change_was_obsolete() -> None:
 def test_the_failure_of_an_obsolete_change_drops_no_valid_one() -> None:
     """The change that has resumed the key is filtered, so it is not between them."""
 
-    @hook(keys="n/", filter='data.value != "3"')
+    @hook(keys="n/", filter='data.value != "3"', loop="trio")
     async def copy(context: AsyncHookContext, change: Change[int]) -> Effect:
         if change.new == 2:
             await trio.sleep(2)

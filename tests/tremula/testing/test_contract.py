@@ -50,7 +50,7 @@ async def echo_on_asyncio(job: JobContext, order: Order) -> Order:
     return order
 
 
-@job("shop")
+@job("shop", loop="trio")
 async def echo_on_trio(job: JobContext, order: Order) -> Order:
     with trio.CancelScope():
         await job.client.put(job.queue, "trio")

@@ -1,4 +1,4 @@
-"""Declarations decide how code runs, on a node and in a worker. Guesses are visible."""
+"""Declarations decide how code runs, on a node and in a worker."""
 
 import json
 from collections.abc import Iterator
@@ -60,13 +60,6 @@ def meet(job):
 def flow(run, db, number: int):
     return [db, number]
 """
-IMPORT_RECORDER = """
-import sys
-def record(event, args):
-    if event == "import" and args[0].startswith("tremula.runtime.compat"):
-        open(__file__ + ".imported", "w").close()
-sys.addaudithook(record)
-"""
 PATIENT_WORKER = f"""
 from tremula.worker import __main__, supervisor
 supervisor.SLOW_LOAD_S = {TIMEOUT_S}  # or a busy machine would cause a warning
@@ -76,8 +69,6 @@ __main__.main()
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """All programs that the test starts record whether they import the guesses."""
-    (tmp_path / "sitecustomize.py").write_text(IMPORT_RECORDER)
     monkeypatch.syspath_prepend(tmp_path)
     return tmp_path
 
@@ -113,27 +104,25 @@ def check_tempting(client: Client, *, preloads: bool) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("preload", ["", "preload = false"])
-def test_a_declared_node_guesses_nothing(folder: Path, preload: str) -> None:
-    """Its code would trigger each guess."""
-    with on_node(folder, TEMPTING, f'runtime = "declared"\n{preload}') as cluster:
+def test_a_node_follows_only_declarations(folder: Path, preload: str) -> None:
+    """Neither shared globals nor a call of `asyncio.run` change where a function runs."""
+    with on_node(folder, TEMPTING, preload) as cluster:
         check_tempting(cluster.client, preloads=not preload)
         assert cluster.client.hooks.info("alone")["process"] == "a process of its own"
         assert "declare how" not in cluster.log()
     assert (folder / "output").read_text() == "line"
-    assert not (folder / "sitecustomize.py.imported").exists()
 
 
 @pytest.mark.slow
-def test_a_declared_worker_guesses_nothing(folder: Path, address: str, client: Client) -> None:
+def test_a_worker_follows_only_declarations(folder: Path, address: str, client: Client) -> None:
     """It also says how each function runs."""
-    with in_worker(address, folder, TEMPTING, TREMULA_RUNTIME="declared") as worker:
+    with in_worker(address, folder, TEMPTING) as worker:
         worker.wait_for(HOOKS_READY)
         check_tempting(client, preloads=True)
         assert worker.stop() == 0
     assert "on_loop: runs in a process for async jobs (the default), on asyncio" in worker.log
     assert "WARNING" not in worker.log
     assert (folder / "output").read_text() == "line"
-    assert not (folder / "sitecustomize.py.imported").exists()
 
 
 @pytest.mark.slow
@@ -159,8 +148,8 @@ def save():
 
 
 @pytest.mark.slow
-def test_a_declaration_wins_in_an_undeclared_project(folder: Path) -> None:
-    """The guess would miss the first state, and remove the isolation for the second."""
+def test_only_a_job_without_isolation_shares_globals_with_hooks(folder: Path) -> None:
+    """That includes the state inside a library's objects."""
     source = """
 CACHE = {}
 price = functools.cache(time.monotonic_ns)
@@ -182,23 +171,11 @@ def apart(job): return len(CACHE)
         assert results(client, "quote") > old
         assert results(client, "apart") == [0]
         assert "declare how" not in cluster.log()
-    assert (folder / "sitecustomize.py.imported").exists()
-
-
-STARTS_ONCE = """
-@on_startup
-def lock(): (HERE / "lock").touch(exist_ok=False)
-@job("q")
-def undeclared(job): ...
-"""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("more", "config"), [("", "[limits.hooks]\njob_processes_max = 2"), (STARTS_ONCE, "")]
-)
-def test_isolated_jobs_wait_for_a_process(folder: Path, more: str, config: str) -> None:
-    """Undeclared ones would share the only one."""
+def test_isolated_jobs_wait_for_a_process(folder: Path) -> None:
+    """They do not share the only one."""
     source = """
 import threading
 @job("q", concurrency=4, isolation="process")
@@ -206,13 +183,13 @@ def alone(job):
     time.sleep(0.1)
     return [os.getpid(), threading.current_thread() is threading.main_thread()]
 """
-    with on_node(folder, source + more, config) as cluster:
+    with on_node(folder, source, "[limits.hooks]\njob_processes_max = 2") as cluster:
         found = results(cluster.client, "alone", count=4)
     assert found == [[found[0][0], True]] * 4
 
 
 @pytest.mark.slow
-def test_declared_functions_wait_for_a_failed_start_up(folder: Path) -> None:
+def test_functions_wait_for_a_failed_start_up(folder: Path) -> None:
     """They use no attempt meanwhile, and have a problem until it succeeds."""
     source = """
 @on_startup
@@ -223,7 +200,7 @@ def first(context): ...
 def second(job): return job.attempt
 """
     (folder / "database").touch()
-    config = 'runtime = "declared"\n[limits.hooks]\nhost_restart_ms_max = 200'
+    config = "[limits.hooks]\nhost_restart_ms_max = 200"
     with on_node(folder, source, config) as cluster:
         hooks = cluster.client.hooks
         (folder / "database").unlink()
@@ -238,9 +215,8 @@ def second(job): return job.attempt
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("runtime", ["declared", "guessed"])
-def test_the_subprocesses_of_a_hook(folder: Path, runtime: str) -> None:
-    """Only the guessed runtime adds the cause by itself, and it changes nothing else."""
+def test_the_subprocesses_of_a_hook(folder: Path) -> None:
+    """They get the cause only through `subprocess_env`."""
     source = """
 @hook("asked")
 def run(context):
@@ -251,40 +227,17 @@ def run(context):
     causes = ["TREMULA_HOOK_CAUSE" in show(env=env) for env in (None, context.subprocess_env())]
     return put("seen", [statuses, "FROM_C=kept" in show(), *causes])
 """
-    with on_node(folder, source, f'runtime = "{runtime}"') as cluster:
+    with on_node(folder, source) as cluster:
         cluster.client.publish("asked", b"")
         seen = until_sync(lambda: cluster.client.get("seen"))
-    assert json.loads(seen.value) == [[0], True, runtime == "guessed", True]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("source", "advice"),
-    [
-        ("@job('q')\nasync def f(job): await asyncio.sleep(1)", None),
-        ("@workflow(on='a')\ndef f(run): ...", None),
-        ("@job('q')\nasync def f(job): asyncio.run(f(job))", 'loop="trio"'),
-        ("CACHE = {}\n@job('q')\ndef f(job): return CACHE", 'isolation="shared"'),
-        ("@job('q')\ndef f(job): ...\n@hook('a')\ndef g(context): ...", 'isolation="process"'),
-        ("@job('q')\n@with_db\ndef f(job: JobContext, db, n: int): ...", 'injected=["db"]'),
-        ("atexit.register(lambda: 1)\n@job('q')\ndef f(job): ...", "preload = false"),
-    ],
-)
-def test_a_departing_guess_has_one_warning(tmp_path: Path, source: str, advice: str | None) -> None:
-    """It names the declaration to add."""
-    (tmp_path / "app.py").write_text(HEADER + source)
-    validated = run("hook", "validate", "--json", str(tmp_path / "app.py"))
-    assert validated.code == 0, validated
-    shown = validated.json
-    assert [advice in each for each in shown["warnings"]] == ([True] if advice else [])
-    assert shown["functions"][0]["process_reason"].startswith("guessed")
+    assert json.loads(seen.value) == [[0], True, False, True]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "message"),
     [
-        ({"TREMULA_RUNTIME": "plain"}, 'TREMULA_RUNTIME: expected "declared" or "guessed"'),
+        ({"TREMULA_RUNTIME": "guessed"}, 'TREMULA_RUNTIME: expected "declared"'),
         ({"TREMULA_ISOLATION": "none"}, "only nodes run jobs in the process of their hooks"),
     ],
 )

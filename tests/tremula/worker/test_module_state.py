@@ -77,70 +77,39 @@ def app(request: Any, address: str, client: Client, tmp_path: Path) -> Iterator[
         yield app
 
 
-SHAREABLE = """
-import csv, os, pathlib, sentry_sdk, signal, tempfile
-class Buffering(sentry_sdk.transport.Transport):
-    events = []
-    def capture_envelope(self, envelope): self.events.append(envelope.get_event())
-    def flush(self, *_, **__):
-        with open("sentry", "a") as file:
-            while self.events: file.write(self.events.pop(0).get("message", ""))
-sentry_sdk.init("http://key@127.0.0.1/1", transport=Buffering, auto_enabling_integrations=False)
-rows = csv.writer(open("rows", "w"))
-rows.writerow(["header"])
-folder = tempfile.TemporaryDirectory(dir=".", prefix="scratch")
-def work(name):
-    if name == "crash": os._exit(1)
-    assert signal.alarm(600) == 0
-    rows.writerow([name])
-    sentry_sdk.capture_message(name)
-    pathlib.Path(folder.name, name).touch()
-    return len(os.listdir(folder.name))
+ALARM = """
+import signal
+def work(): return signal.alarm(600)
 """
 
 
-@pytest.mark.costly
-def test_forks_share_files_and_folders(app: App, tmp_path: Path) -> None:
-    """A crash loses no earlier job's rows, and no job inherits an alarm."""
-    worker = app.start(SHAREABLE, "--max-jobs=2")
-    assert app.run("a") == 1
-    with pytest.raises(JobFailed, match="died"):
-        app.run("crash")
-    assert [app.run(name) for name in "bcd"] == [2, 3, 4]
-    assert worker.stop() == 0
-    assert (tmp_path / "rows").read_text().split() == ["header", *"abcd"]
-    assert sorted((tmp_path / "sentry").read_text()) == [*"bcd"]
-    assert not list(tmp_path.glob("scratch*"))
-    assert "overwrites" not in worker.log
+def test_no_job_inherits_an_alarm(app: App) -> None:
+    """The process cancels it after the job that has set it."""
+    worker = app.start(ALARM)
+    assert [app.run(), app.run()] == [0, 0]
+    assert "cancelled an alarm" in worker.log
 
 
 EXIT_FUNCTIONS = """
-import atexit, os, pathlib, shutil, tempfile
-folder = tempfile.mkdtemp(dir=".", prefix="scratch")
-atexit.register(shutil.rmtree, folder)
-output = open("output", "w")
-print("header", file=output, flush=True)
+import atexit, os
 names = []
 @atexit.register
 def save():
-    print(*names, file=output)
-    pathlib.Path("last").write_text("".join(names))
+    with open("output", "a") as file: file.write("".join(names))
 def work(name):
     names.append(name)
-    return os.path.isdir(folder) and os.getpid()
+    return os.getpid()
 """
 
 
-def test_each_import_has_its_exit_functions_called_once(app: App, tmp_path: Path) -> None:
-    """They save the data of their own process, and remove nothing that another one uses."""
+def test_each_process_calls_the_exit_functions(app: App, tmp_path: Path) -> None:
+    """They save its data when it is replaced, and when the worker stops."""
     worker = app.start(EXIT_FUNCTIONS, "--max-jobs=2")
     (first,) = {app.run(name) for name in "ab"}
     until_sync(lambda: first not in worker.pids())
     assert app.run("c")
     assert worker.stop() == 0
-    assert (tmp_path / "output").read_text().split() == ["header", *"abc"]
-    assert (tmp_path / "last").read_text() == "c"
-    assert not list(tmp_path.glob("scratch*"))
+    assert (tmp_path / "output").read_text() == "abc"
 
 
 GENERATORS = """
@@ -161,8 +130,11 @@ def test_processes_draw_different_numbers(app: App) -> None:
 
 BACKGROUND = """
 import bz2, concurrent.futures, gzip, os, threading, tremula
-output = gzip.open("output.gz", "at")
-other = bz2.open("other.bz2", "wt")
+@tremula.on_startup
+def open_files():
+    global output, other
+    output = gzip.open(f"{os.getpid()}.gz", "wt")
+    other = bz2.open(f"{os.getpid()}.bz2", "wt")
 stopping = threading.Event()
 tremula.on_shutdown(stopping.set)
 pool = concurrent.futures.ThreadPoolExecutor(1)
@@ -176,114 +148,26 @@ def work(name):
 
 @pytest.mark.costly
 def test_threads_and_compressed_files_are_finished(app: App, tmp_path: Path) -> None:
-    """The processes before and after a reload each add a whole stream."""
+    """The processes before and after a reload each write a whole stream."""
     worker = app.start(BACKGROUND)
     app.run("a")
     worker.process.send_signal(signal.SIGHUP)
     worker.wait_for("running up to", 2)
     app.run("b")
     assert worker.stop() == 0
-    with gzip.open(tmp_path / "output.gz", "rt") as lines:
-        assert sorted(line[0] for line in lines) == [*"ABab"]
-    assert sorted(bz2.decompress((tmp_path / "other.bz2").read_bytes())) == [*b"ab"]
-    assert "corrupt" not in worker.log
+    lines = b"".join(gzip.decompress(each.read_bytes()) for each in tmp_path.glob("*.gz"))
+    assert sorted(line[0] for line in lines.splitlines()) == [*b"ABab"]
+    other = b"".join(bz2.decompress(each.read_bytes()) for each in tmp_path.glob("*.bz2"))
+    assert sorted(other) == [*b"ab"]
     assert "Traceback" not in worker.log
-
-
-@pytest.mark.parametrize("app", ["django"], indirect=True)
-def test_a_file_of_a_late_import(app: App, tmp_path: Path) -> None:
-    """It is flushed too, and the worker says that other processes would truncate it."""
-    (tmp_path / "late.py").write_text("output = open('output', 'w')")
-    worker = app.start("def work(): import late; late.output.write('a')")
-    app.run()
-    assert (tmp_path / "output").read_text() == "a"
-    assert "opens output overwrites it" in worker.log
-
-
-@pytest.mark.parametrize("app", ["django"], indirect=True)
-def test_a_project_that_opens_a_port(app: App) -> None:
-    """Only one process can import it, so its tasks run in threads."""
-    (port,) = free_port_numbers(1)
-    source = f"import os, socket\nserver = socket.create_server(('127.0.0.1', {port}))"
-    worker = app.start(f"{source}\nwork = os.getpid")
-    assert app.run() == worker.process.pid
-    assert worker.stop() == 0
-
-
-FIXED_PATHS = """
-import atexit, os, pathlib, shutil, weakref
-from os import remove
-for name in "one", "two", "three":
-    os.makedirs(name, exist_ok=True)
-for name in "a.pid", "b.pid", "c.pid":
-    open(name, "a").close()
-atexit.register(shutil.rmtree, "one")
-atexit.register(os.remove, "a.pid")
-weakref.finalize(os, shutil.rmtree, "two")
-names = []
-@atexit.register
-def save():
-    shutil.rmtree("three")
-    remove("b.pid")
-    pathlib.Path("c.pid").unlink()
-    open("lock", "x").close()
-    pathlib.Path("last").unlink(missing_ok=True)
-    with open("last", "x") as file: file.write("".join(names))
-    remove("lock")
-def work(name):
-    names.append(name)
-    paths = "one/file", "two/file", "three/file", "a.pid", "b.pid", "c.pid"
-    for path in paths:
-        with open(path, "a") as file: file.write(name)
-    return os.getpid(), list({pathlib.Path(path).read_text() for path in paths})
-"""
-
-
-@pytest.mark.costly
-def test_fixed_paths_are_removed_only_when_the_worker_stops(app: App, tmp_path: Path) -> None:
-    """The rest of an exit function still runs in a process that is replaced."""
-    worker = app.start(FIXED_PATHS, "--max-jobs=2")
-    (first,) = {app.run(name)[0] for name in "ab"}
-    until_sync(lambda: first not in worker.pids())
-    assert (tmp_path / "last").read_text() == "ab"
-    assert app.run("c")[1] == ["abc"]
-    assert worker.stop() == 0
-    assert (tmp_path / "last").read_text() == "c"
-    assert {each.name for each in tmp_path.iterdir() if each.suffix != ".log"} == {"app", "last"}
-    assert "Traceback" not in worker.log
-
-
-LIBRARY = """
-import atexit, os, random, shutil, tempfile
-importer, generator, folder = os.getpid(), random.Random(), tempfile.mkdtemp(dir=".")
-@atexit.register
-def close():
-    shutil.rmtree(folder)
-    open(f"closed-{os.getpid()}", "w").close()
-def work(): return importer, os.listdir(folder), generator.random()
-"""
-
-
-@pytest.mark.parametrize("app", ["plain"], indirect=True)
-def test_a_library_does_not_prevent_forks(app: App, tmp_path: Path) -> None:
-    """Each fork calls its exit function, and draws other numbers from its generator."""
-    (tmp_path / "site-packages").mkdir()
-    (tmp_path / "site-packages" / "library.py").write_text(LIBRARY)
-    app.start("import sys; sys.path += ['site-packages']; from library import work", "--max-jobs=1")
-    first = app.run()
-    until_sync(lambda: list(tmp_path.glob("closed-*")))
-    second = app.run()
-    assert first[:2] == second[:2]
-    assert first[2] != second[2]
 
 
 @pytest.mark.parametrize("app", ["django"], indirect=True)
 def test_django_reports_what_its_processes_lose(app: App) -> None:
-    """Settings load before their files can be shared, and an aborted task sends no signal."""
+    """An aborted task sends no signal."""
     source = "import os, signal\ndef work(stop): os.kill(os.getpid(), signal.Signals[stop])"
-    worker = app.start(source, settings="output = open('output', 'w')")
+    worker = app.start(source)
     for count, stop in enumerate(["SIGKILL", "SIGUSR1"], 1):  # a timeout sends the latter
         with pytest.raises(JobFailed):
             app.run(stop)
         worker.wait_for("task_finished is not sent", count)
-    assert "each import of the code empties output" in worker.log

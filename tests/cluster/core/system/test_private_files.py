@@ -134,6 +134,5 @@ def test_no_code_creates_files_with_the_default_mode() -> None:
     special_files = {"cluster/gateway/__main__.py", "cluster/cli/__init__.py"}  # /proc, /dev/null
     special_files |= {"tremula/runtime/runner/runner.py"}  # /proc
     special_files |= {"tremula/testing/local_cluster.py"}  # in a private temporary directory
-    special_files |= {"tremula/runtime/compat/output_files.py"}  # the user's own file
     special_files |= {"tremula/worker/restarts.py"}  # with an explicit mode
     assert found == {"cluster/core/system/private_files.py", *special_files}

@@ -37,14 +37,14 @@ async def give_up(context: HookContext) -> None:
     raise GiveUp("hopeless")
 
 
-@job("long", concurrency=1)
+@job("long", concurrency=1, loop="trio")
 async def export(context: HookContext) -> object:
     """Take a minute."""
     await trio.sleep(60)
     return context.attempt
 
 
-@job("long")
+@job("long", loop="trio")
 async def write_late(context: HookContext) -> None:
     """Use the client after a second."""
     await trio.sleep(1)

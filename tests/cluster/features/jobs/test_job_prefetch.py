@@ -9,7 +9,7 @@ from simulation.testing import Cluster, SimulatedCluster
 from tremula import JobContext, job, submit
 
 
-@job("shared", concurrency=1)
+@job("shared", concurrency=1, loop="trio")
 async def limited(job: JobContext, seconds: float) -> None:
     await trio.sleep(seconds)
 

@@ -36,7 +36,7 @@ def test_other_keys_continue_after_a_crash(overlap: bool) -> None:
     """The keys that were running wait for the lease, unless they may overlap."""
     runs: Counter[str | None] = Counter()
 
-    @hook("work", name="h", overlap=overlap, concurrency=32)
+    @hook("work", name="h", overlap=overlap, concurrency=32, loop="trio")
     async def work(context: HookContext, seconds: float) -> None:
         runs[context.key] += 1
         await trio.sleep(seconds)
@@ -80,7 +80,7 @@ def test_a_paused_node_keeps_the_order_of_timers_redrives_and_after() -> None:
     """Each key's event runs once, and all that was queued behind it follows."""
     seen: list[tuple[str | None, str]] = []
 
-    @hook("work", name="h", timeout="30s", concurrency=32)
+    @hook("work", name="h", timeout="30s", concurrency=32, loop="trio")
     async def work(context: HookContext, step: Any) -> Any:
         if step == "fails" and not context.delivery.redrives:
             raise GiveUp("not yet")
@@ -140,7 +140,7 @@ def test_the_waits_after_a_node_is_unplugged(leads: bool, overlap: bool, bound_s
     """These are the times in the manual."""
     starts: dict[str | None, float] = {}
 
-    @hook("work", name="h", overlap=overlap, concurrency=32)
+    @hook("work", name="h", overlap=overlap, concurrency=32, loop="trio")
     async def work(context: HookContext, seconds: float) -> None:
         starts[context.key] = trio.current_time()
         await trio.sleep(seconds)

@@ -17,7 +17,7 @@ from tremula.runtime.calls.outcomes import Outcome, Succeeded
 pytestmark = pytest.mark.slow
 
 
-@hook("orders.placed", timeout="30s")
+@hook("orders.placed", timeout="30s", loop="trio")
 async def ship(context: HookContext) -> None:
     await trio.sleep(12)  # longer than the usual lease
     await context.store.put("shipped", b"")

@@ -200,7 +200,7 @@ def run_under_faults(seed: int) -> None:
     overlaps: list[str] = []
     served: list[int] = []
 
-    @hook("work", concurrency=2, partitions=4)
+    @hook("work", concurrency=2, partitions=4, loop="trio")
     async def work(context: HookContext, seconds: float) -> WithEffects[int]:
         key = context.key or "work"
         running[key] += 1

@@ -16,7 +16,7 @@ def test_an_overloaded_queue_keeps_serving_calls(keys: int, rate: int) -> None:
     """It can serve ten in a second. The others expire at their timeout, and change nothing."""
     served: list[int] = []
 
-    @hook("serve", concurrency=8 if keys == 1 else 1)
+    @hook("serve", concurrency=8 if keys == 1 else 1, loop="trio")
     async def serve(context: HookContext) -> None:
         await trio.sleep(0.1)  # sleep: the function's work, in virtual time
         context.store.increment("served")
@@ -51,7 +51,7 @@ def test_overload_outlasts_a_moment_without_ready_keys(slots: int, rate: int, ti
     """The others wait in a conflict queue, or were all skipped. It can serve ten in a second."""
     served: list[int] = []
 
-    @hook("add", concurrency=slots)
+    @hook("add", concurrency=slots, loop="trio")
     async def add(context: HookContext) -> None:
         total = await context.store.get("total", int) or 0
         await trio.sleep(0.1)  # sleep: the function's work, in virtual time
@@ -79,7 +79,7 @@ def test_reruns_do_not_grow_with_the_backlog(count: int, keys: int, run_s: float
     """All events update one stored key."""
     runs: list[int] = []
 
-    @hook("add")
+    @hook("add", loop="trio")
     async def add(context: HookContext) -> None:
         runs.append(context.revision)
         total = await context.store.get("total", int) or 0

@@ -25,7 +25,7 @@ def append(context: HookContext, number: int) -> None:
     context.store.put("shared", (context.store.get("shared", int) or 0) + 1)
 
 
-@hook("slow", start="earliest", max_attempts=1)
+@hook("slow", start="earliest", max_attempts=1, loop="trio")
 async def slow(context: HookContext) -> None:
     total = await context.store.get("shared", int) or 0
     await trio.sleep(0.3)

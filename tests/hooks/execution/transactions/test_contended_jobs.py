@@ -31,11 +31,11 @@ def test_each_needs_about_two_runs(kind: str, workers: int) -> None:
             store.put("total", count + 1)
         return count
 
-    @job("q", max_attempts=1, concurrency=8)
+    @job("q", max_attempts=1, concurrency=8, loop="trio")
     async def add_job(context: HookContext) -> int:
         return await add(context.store)
 
-    @workflow("q", max_attempts=1, concurrency=8)
+    @workflow("q", max_attempts=1, concurrency=8, loop="trio")
     async def add_run(run: Run) -> int:
         async def step() -> int:
             assert current_step().attempt == 1
@@ -71,7 +71,7 @@ def test_parallel_steps_of_one_run_take_turns() -> None:
         seen.append(count := await current_step().store.get("total", int) or 0)
         current_step().store.put("total", count + 1)
 
-    @workflow("q", max_attempts=1)
+    @workflow("q", max_attempts=1, loop="trio")
     async def branches(run: Run) -> None:
         async with trio.open_nursery() as nursery:
             for number in range(8):
@@ -93,7 +93,7 @@ def test_settle_waits_for_a_step_behind_a_reservation() -> None:
         store = current_step().store
         store.put("total", (await store.get("total", int) or 0) + 1)
 
-    @workflow("q")
+    @workflow("q", loop="trio")
     async def add(run: Run) -> None:
         await run.step("add", step)
 
@@ -117,7 +117,7 @@ def test_settle_waits_for_a_step_behind_a_reservation() -> None:
 def test_work_before_the_read_overlaps() -> None:
     """All jobs but one lose their first run. One at a time, they would need 6 virtual seconds."""
 
-    @job("q", max_attempts=1, concurrency=JOBS)
+    @job("q", max_attempts=1, concurrency=JOBS, loop="trio")
     async def add(context: HookContext) -> None:
         await trio.sleep(0.2)  # sleep: work, in virtual time
         context.store.put("total", 1 + (await context.store.get("total", int) or 0))

@@ -17,17 +17,17 @@ async def copy(store: Any) -> None:
     store.put("copy", total or 0)
 
 
-@hook("copy", max_attempts=1)
+@hook("copy", max_attempts=1, loop="trio")
 async def copy_hook(context: HookContext) -> None:
     await copy(context.store)
 
 
-@job("copies", max_attempts=1)
+@job("copies", max_attempts=1, loop="trio")
 async def copy_job(context: HookContext) -> None:
     await copy(context.store)
 
 
-@workflow("runs", max_attempts=1)
+@workflow("runs", max_attempts=1, loop="trio")
 async def copy_run(run: Run) -> None:
     async def step() -> None:
         await copy(current_step().store)

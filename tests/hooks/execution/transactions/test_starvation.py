@@ -26,17 +26,17 @@ async def copy(store: Any) -> None:
     store.put("copy", total or 0)
 
 
-@hook("copy", start="earliest", max_attempts=1)
+@hook("copy", start="earliest", max_attempts=1, loop="trio")
 async def copy_hook(context: HookContext) -> None:
     await copy(context.store)
 
 
-@job("copies", max_attempts=1)
+@job("copies", max_attempts=1, loop="trio")
 async def copy_job(context: HookContext) -> None:
     await copy(context.store)
 
 
-@workflow("runs", max_attempts=1)
+@workflow("runs", max_attempts=1, loop="trio")
 async def copy_run(run: Run) -> None:
     async def step() -> None:
         await copy(current_step().store)
@@ -116,7 +116,7 @@ def test_a_busy_writer_does_not_starve_a_transaction(place: str, writer: str) ->
     SimulatedCluster(1).run(scenario, hooks=functions, nodes=3 if writer == "batch" else 1)
 
 
-@hook("guests.*", start="earliest", max_attempts=1)
+@hook("guests.*", start="earliest", max_attempts=1, loop="trio")
 async def guests(context: HookContext) -> None:
     if context.topic == "guests.count":
         context.store.put("count", await context.store.count(prefix="guests/"))

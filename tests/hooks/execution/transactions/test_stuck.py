@@ -23,17 +23,17 @@ async def report(store: Any, is_slow: bool) -> None:
     store.increment("slow" if is_slow else "quick")
 
 
-@hook("report", start="earliest", max_attempts=1, concurrency=4)
+@hook("report", start="earliest", max_attempts=1, concurrency=4, loop="trio")
 async def report_hook(context: HookContext, is_slow: bool) -> None:
     await report(context.store, is_slow)
 
 
-@job("reports", max_attempts=1, concurrency=4)
+@job("reports", max_attempts=1, concurrency=4, loop="trio")
 async def report_job(context: HookContext, is_slow: bool) -> None:
     await report(context.store, is_slow)
 
 
-@workflow("runs", max_attempts=1, concurrency=4)
+@workflow("runs", max_attempts=1, concurrency=4, loop="trio")
 async def report_run(run: Run, is_slow: bool) -> None:
     async def step() -> None:
         assert current_step().attempt == 1
@@ -110,7 +110,7 @@ def test_stuck_transactions_hold_neither_keys_nor_slots(source: str) -> None:
 def test_a_burst_of_reruns_does_not_overtake_other_keys() -> None:
     """They are not stuck yet, and only the oldest of them can win."""
 
-    @hook("report", start="earliest", concurrency=4)
+    @hook("report", start="earliest", concurrency=4, loop="trio")
     async def contended(context: HookContext, is_slow: bool) -> None:
         if is_slow:
             count = await context.store.get("busy", int) or 0
@@ -132,7 +132,7 @@ def test_a_burst_of_reruns_does_not_overtake_other_keys() -> None:
 def test_a_stuck_key_does_not_stop_its_partition() -> None:
     """Neither the events behind it nor the completions above it fill the partition's limits."""
 
-    @hook("report", start="earliest", partitions=1)
+    @hook("report", start="earliest", partitions=1, loop="trio")
     async def narrow(context: HookContext, is_slow: bool) -> None:
         await report(context.store, is_slow)
 

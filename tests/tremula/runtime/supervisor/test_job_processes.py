@@ -1,4 +1,4 @@
-"""On a node, jobs and hooks have separate processes, unless their code needs one."""
+"""On a node, jobs and hooks have separate processes, unless they declare otherwise."""
 
 from pathlib import Path
 
@@ -46,52 +46,28 @@ def quick(job):
     if job.id == 20: os._exit(1)
     if job.id == 40: sum(range(10**15))
 """
-EXCLUSIVE = """
-import fcntl, os, sqlite3
-from tremula import hook, job, on_startup
-database = sqlite3.connect(":memory:")
-source = open(__file__)
-on_startup(lambda: fcntl.flock(source, fcntl.LOCK_EX | fcntl.LOCK_NB))
-
-@hook(loop="trio")
-async def queries(context): database.execute("SELECT 1")
-@job("q")
-def pid(job): return os.getpid()
-"""
 SHARING = """
-import os, signal, threading
-from tremula import hook, job, on_startup
+import os, threading
+from tremula import hook, job
 from tremula.runtime.api.exceptions import TryAgain
 meeting = threading.Barrier(2)
 prices = {}
 UNITS = {"kg": 1000}
 
-@on_startup
-async def listens(): signal.signal(signal.SIGUSR2, print)
 @hook()
 def caches(context): prices["tea"] = UNITS["kg"]
 @hook()
 def slow_hook(context): assert prices
 @hook()
 def later(context): raise TryAgain("busy", 1500.0)
-@job("q")
+@job("q", isolation="none")
 def quotes(job): return len(prices)
 @job("q")
 def alone(job): return UNITS and os.getpid()
-@job("q")
+@job("q", isolation="shared")
 def meets(job): meeting.wait()
 @job("q")
 async def together(job): return os.getpid()
-"""
-ONLY_JOBS = """
-import fcntl, os
-from tremula import job, on_startup
-source = open(__file__)
-on_startup(lambda: fcntl.flock(source, fcntl.LOCK_EX | fcntl.LOCK_NB))
-
-@job("q")
-async def crashes(job):
-    if not os.path.exists(f"{__file__}.fixed"): os._exit(1)
 """
 SAVES_A_COUNT = """
 import os, pathlib
@@ -168,18 +144,6 @@ async def test_a_hook_cannot_repeat_a_job(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_code_that_needs_one_process_and_its_main_thread(tmp_path: Path) -> None:
-    """A job joins the hooks if its own process cannot start. That one imports the loaded code."""
-    log = ListLog()
-    async with running(files=write(tmp_path, app=EXCLUSIVE), log=log) as host:
-        write(tmp_path, app="def (")
-        assert await run(host, "queries") == Succeeded()
-        assert await run_job(host, "pid") == Succeeded(result=str(host.pid))
-    assert "BlockingIOError" in str(log.lines)
-    assert "jobs share a process" in str(log.lines)
-
-
-@pytest.mark.slow
 async def test_quick_jobs_do_not_suffer_from_the_one_before_them(tmp_path: Path) -> None:
     """They queue in one process, and each runs once even behind a crash or a held GIL."""
     outcomes: dict[int, Outcome] = {}
@@ -203,13 +167,12 @@ async def test_quick_jobs_do_not_suffer_from_the_one_before_them(tmp_path: Path)
 
 @pytest.mark.slow
 async def test_code_that_relies_on_its_globals(tmp_path: Path) -> None:
-    """Jobs that share state keep their process, as do async jobs and a hook's own jobs."""
+    """Jobs that declare it keep their process, as do async jobs and a hook's own jobs."""
 
     async def meet(job_id: int) -> None:
         assert await run_job(host, "meets", job_id) == Succeeded()
 
-    log = ListLog()
-    async with running(files=write(tmp_path, app=SHARING), log=log, loop="trio") as host:
+    async with running(files=write(tmp_path, app=SHARING)) as host:
         assert await run(host, "caches") == Succeeded()
         assert await run(host, "later") == Failed("busy", retry_after_ms=1500)
         handler = definition(name="slow_hook", execution_mode="job")
@@ -221,26 +184,12 @@ async def test_code_that_relies_on_its_globals(tmp_path: Path) -> None:
             nursery.start_soon(meet, 1)
             nursery.start_soon(meet, 2)
         assert await run_job(host, "together") == home
-    reasons = [fields["reason"] for _, message, fields in log.lines if "declare" in message]
-    (warning,) = [each for each in reasons if "shares globals" in each]
-    assert warning.startswith("quotes: the job shares globals with hooks (prices)")
 
 
 @pytest.mark.slow
-async def test_jobs_that_need_one_process_go_on_after_a_crash(tmp_path: Path) -> None:
-    """The process of the suspect has taken the lock, so it must also run the other jobs."""
-    async with running(files=write(tmp_path, app=ONLY_JOBS)) as host:
-        assert isinstance(await run_job(host, "crashes", 1), Failed)
-        (tmp_path / "app.py.fixed").touch()
-        assert await run_job(host, "crashes", 1) == Succeeded()
-        outcomes = [await run_job(host, "crashes", 2) for _ in range(2)]
-    assert outcomes[-1] == Succeeded()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("is_last", "hangs"), [(True, False), (False, False), (True, True)])
-async def test_the_hooks_process_stops_last(tmp_path: Path, is_last: bool, hangs: bool) -> None:
-    """Its saved count stands after a stop or a reload, even if a job's process uses up its time."""
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_the_hooks_process_stops_last(tmp_path: Path, hangs: bool) -> None:
+    """Its saved count stands, even if a job's process uses up its time."""
     limits = HookLimits()
     if hangs:
         (tmp_path / "hang").touch()
@@ -251,7 +200,7 @@ async def test_the_hooks_process_stops_last(tmp_path: Path, is_last: bool, hangs
         for _ in range(5):
             assert await run(host, "counts") == Succeeded()
         assert await run_job(host, "notes_its_process") == Succeeded()
-        await host.shut_down(is_last=is_last)
+        await host.shut_down()
         nursery.cancel_scope.cancel()
     assert (tmp_path / "count").read_text() == "5"
 

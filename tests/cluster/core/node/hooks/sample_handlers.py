@@ -29,7 +29,7 @@ def _record(context: HookContext) -> None:
     os.write(_file(context.handler), line.encode())
 
 
-@hook("work.>", start="earliest")
+@hook("work.>", start="earliest", loop="trio")
 async def worker(context: HookContext) -> None:
     """Take a moment for each event, so that work is in flight when a fault occurs."""
     await trio.sleep(0.04)

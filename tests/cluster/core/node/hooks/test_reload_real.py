@@ -29,7 +29,7 @@ import os
 import trio
 from hooks.registry import HookContext, hook
 
-@hook("work.>", name="worker", start="earliest", timeout_ms=5000)
+@hook("work.>", name="worker", start="earliest", timeout_ms=5000, loop="trio")
 async def worker(context: HookContext) -> None:
     await trio.sleep({takes})
     line = f"{{context.revision}} {edition}\\n".encode()

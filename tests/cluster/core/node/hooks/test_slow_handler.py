@@ -35,7 +35,7 @@ import os
 import trio
 from hooks.registry import HookContext, hook
 
-@hook("slow.>", start="earliest", concurrency=1)
+@hook("slow.>", start="earliest", concurrency=1, loop="trio")
 async def slow(context: HookContext) -> None:
     if not os.path.exists(os.environ["FOLDER"] + "/hurry"):
         await trio.sleep(0.5)

@@ -34,7 +34,7 @@ class Total:
     value: int
 
 
-@hook("desk.work", timeout="30s", retry_for="1h", partitions=1)
+@hook("desk.work", timeout="30s", retry_for="1h", partitions=1, loop="trio")
 async def desk(context: HookContext, step: Step) -> WithEffects[Total]:
     store: Any = context.store
     key = step.counter or str(context.key)
