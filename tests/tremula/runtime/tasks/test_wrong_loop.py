@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from simulation.testing import Cluster, SimulatedCluster
-from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S, until_sync
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tests.tremula.runtime.tasks import wrong_loop_hooks as app
@@ -70,7 +69,9 @@ def test_the_error_names_the_declarations(function: Callable[[], Awaitable], nee
         run(resolve(function()))
 
 
-@pytest.mark.parametrize("text", ["no running event loop", "502: must be called from async context"])
+@pytest.mark.parametrize(
+    "text", ["no running event loop", "502: must be called from async context"]
+)
 def test_an_error_that_the_other_loop_would_not_cure_is_ordinary(text: str) -> None:
     """It comes from a thread of the right loop, or quotes another program."""
 
@@ -97,7 +98,7 @@ def check_hook(client: Client) -> None:
 @pytest.mark.slow
 def test_on_a_node(attempts: Callable[[], list[str]]) -> None:
     """Nothing is retried, and no run cleans up."""
-    config = 'veto = [{ name = "rule", keys = "closed/", handler_id = "rule", timeout = "2s" }]'
+    config = '[[hooks.veto]]\nname = "r"\nkeys = "closed/"\nhandler_id = "rule"\ntimeout = "2s"'
     with LocalCluster(hooks=[app], config=config) as cluster:
         check_jobs(cluster.client)
         check_hook(cluster.client)
@@ -114,7 +115,7 @@ def test_in_a_worker(
     """`tremula-worker`, `client.work` and `client.hook_worker` behave as a node does."""
     with LocalCluster() as cluster, ExitStack() as stack:
         if is_supervised:
-            worker = WorkerProcess(cluster.endpoints[0], tmp_path, *SUPERVISED, app.__name__)
+            worker = WorkerProcess(cluster.endpoint, tmp_path, *SUPERVISED, app.__name__)
             stack.enter_context(worker).wait_for(HOOKS_READY)
         else:
             cluster.start_worker(*JOBS, app.on_asked)
@@ -139,7 +140,7 @@ def test_a_replay_on_the_wrong_loop_waits_for_a_fix(attempts: Callable[[], list[
     @contextmanager
     def working(loop: Loop) -> Iterator[None]:
         function = workflow("q", loop=loop, max_attempts=1)(order)
-        with open_client(cluster.endpoints) as client:
+        with open_client(cluster.endpoint) as client:
             worker = threading.Thread(target=work, args=[client, function])
             worker.start()
             yield
@@ -190,12 +191,13 @@ def test_in_the_simulator(attempts: Callable[[], list[str]]) -> None:
 
 
 @pytest.mark.slow
-def test_a_start_up_callback(tmp_path: Path) -> None:
+def test_a_start_up_callback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker exits with the advice, and a node logs it."""
     source = "import trio, tremula\n@tremula.on_startup\nasync def f(): await trio.sleep(1)\n"
     (tmp_path / "early.py").write_text(source + "@tremula.job('q')\ndef g(job): ...")
-    with LocalCluster(config=f'modules = ["early"]\npaths = ["{tmp_path}"]') as cluster:
+    monkeypatch.syspath_prepend(tmp_path)
+    with LocalCluster(hooks=["early"]) as cluster:
         until_sync(lambda: re.search("callback f failed.*add loop=", cluster.log()))
-        with WorkerProcess(cluster.endpoints[0], tmp_path, *SUPERVISED, "early") as worker:
+        with WorkerProcess(cluster.endpoint, tmp_path, *SUPERVISED, "early") as worker:
             assert worker.process.wait(TIMEOUT_S) == 1
     assert 'add loop="trio"' in worker.log

@@ -24,7 +24,7 @@ async def on_asked(context: HookContext) -> None:
     await nap()
 
 
-@hook()
+@hook("unused")
 async def rule(context: HookContext) -> None:
     await nap()
 
