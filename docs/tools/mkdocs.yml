@@ -135,7 +135,6 @@ nav:
       - Running and testing code:
           - reference/workers.md
           - reference/processes.md
-          - reference/guessed-runtime.md
           - reference/simulated-cluster.md
           - reference/fake-cluster.md
   - For operators:

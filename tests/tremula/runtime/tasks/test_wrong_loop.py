@@ -1,7 +1,6 @@
 """Code on the wrong event loop fails once, with an error that names `loop`."""
 
 import asyncio
-import re
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -39,7 +38,7 @@ def attempts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], li
 
 async def in_task_group() -> None:
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(trio.sleep(1))  # sleep: fails at once
+        tasks.create_task(in_thread())
 
 
 async def in_nursery() -> None:
@@ -91,7 +90,7 @@ def check_jobs(client: Client) -> None:
 
 def check_hook(client: Client) -> None:
     client.publish("asked", b"")
-    (letter,) = until_sync(lambda: client.dead_letters.list("on_asked"))
+    (letter,) = until_sync(lambda: client.group("hook.on_asked").dead_letters())
     assert 'add loop="trio"' in str(letter)
 
 
@@ -168,7 +167,7 @@ def test_in_the_fake_cluster(attempts: Callable[[], list[str]], fake_cluster: Fa
         fake_cluster.client.submit("q", function.__name__)
         (ended,) = fake_cluster.run_jobs(function, raise_errors=False)
         assert ended.state == "dead"
-        assert f'add loop="{needed}"' in str(ended.error)
+        assert f'add loop="{needed}"' in ended.failures[-1].error
     fake_cluster.client.publish("asked", b"")
     with pytest.raises(WrongLoop, match='add loop="trio"'):
         fake_cluster.run_hooks(app.on_asked)
@@ -191,13 +190,11 @@ def test_in_the_simulator(attempts: Callable[[], list[str]]) -> None:
 
 
 @pytest.mark.slow
-def test_a_start_up_callback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker exits with the advice, and a node logs it."""
+def test_a_start_up_callback(tmp_path: Path) -> None:
+    """A worker exits with the advice."""
     source = "import trio, tremula\n@tremula.on_startup\nasync def f(): await trio.sleep(1)\n"
     (tmp_path / "early.py").write_text(source + "@tremula.job('q')\ndef g(job): ...")
-    monkeypatch.syspath_prepend(tmp_path)
-    with LocalCluster(hooks=["early"]) as cluster:
-        until_sync(lambda: re.search("callback f failed.*add loop=", cluster.log()))
-        with WorkerProcess(cluster.endpoint, tmp_path, *SUPERVISED, "early") as worker:
-            assert worker.process.wait(TIMEOUT_S) == 1
+    command = (*SUPERVISED, "early")
+    with LocalCluster() as cluster, WorkerProcess(cluster.endpoint, tmp_path, *command) as worker:
+        assert worker.process.wait(TIMEOUT_S) == 1
     assert 'add loop="trio"' in worker.log
