@@ -208,7 +208,8 @@ def publish_later(
     arguments = (*arguments, _options(None, None, schema_version), wait_ms)
     if name is None:
         return Effect("publish_later", arguments)
-    if key is None:
+    context = hazards.CURRENT_CONTEXT.get()
+    if key is None and context is not None and any(each.key for each in context.events):
         hazards.report(
             "timer_without_key",
             "a timer without a key is replaced by the events of all keys: pass key=context.key, or"

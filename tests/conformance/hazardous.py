@@ -20,13 +20,14 @@ from tremula import (
 @hook(keys="users/")
 def complete(context: HookContext, change: Change[dict]) -> None:
     if change.new is not None and "plan" not in change.new:
+        context.client.increment("runs")
         context.store.put(change.key, {**change.new, "plan": "free"})
 
 
-@job("chores", max_attempts=1)
+@job("chores", retry_on=Exception)
 def clear(job: JobContext) -> None:
     job.store.put("before", 1)
-    job.store.put("cleared", None)
+    job.client.get("cleared")
 
 
 def count() -> None:

@@ -11,8 +11,9 @@ from tests.conformance.outcomes import LONG
 from tests.harness.cli_node import run_at
 from tests.harness.waiting import until_sync
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
-from tremula import AsyncHookContext, Client, JobFailed, Run, hook, put, workflow
+from tremula import AsyncHookContext, Client, JobFailed, Run, hook, workflow
 from tremula.testing import Cluster, LocalCluster, SimulatedCluster
+from tremula.values.hazards import is_strict
 
 APP = hazardous.__name__
 CORRECT = (hazardous.correct, hazardous.correct_async)
@@ -41,13 +42,17 @@ def kinds(client: Client) -> dict[str, list[str]]:
     return {name: [each["kind"] for each in hazards] for name, hazards in found.items()}
 
 
+def failures(client: Client) -> list[int]:
+    return [each["failures"] for each in client.hooks.info("complete").get("failing_keys", ())]
+
+
 @pytest.mark.slow
 @pytest.mark.costly
 @pytest.mark.parametrize("strict", ["false", "true"])
 @pytest.mark.parametrize("place", ["node", "supervised", "threads"])
 def test_a_hazard_is_logged_once_and_shown(place: str, strict: str, tmp_path: Path) -> None:
-    """Under `strict`, nothing of its attempt is written."""
-    is_strict = strict == "true"
+    """Under `strict`, nothing of its attempt is written, and the function does not run again."""
+    is_refused = strict == "true"
     of_job = "clear" if place == "node" else "queue:chores"
     with running(place, strict, tmp_path) as (cluster, read_log):
         client = cluster.client
@@ -56,16 +61,20 @@ def test_a_hazard_is_logged_once_and_shown(place: str, strict: str, tmp_path: Pa
         for name in ("ann", "bob"):
             client.put(f"users/{name}", {})
         for submitted in [client.submit(hazardous.clear) for _ in range(3)]:
-            with pytest.raises(JobFailed, match="HazardError") if is_strict else nullcontext():
+            with pytest.raises(JobFailed, match="HazardError") if is_refused else nullcontext():
                 submitted.wait(timeout=LONG)
-        until_sync(lambda: kinds(client) == {"complete": ["blind_write"], of_job: ["null_value"]})
-        assert (client.get("before") is None) == is_strict
-        if is_strict:
-            until_sync(lambda: len(client.hooks.info("complete")["failing_keys"]) == 2)
+            assert submitted.info()["attempt"] == 1
+        until_sync(
+            lambda: kinds(client) == {"complete": ["blind_write"], of_job: ["unvalidated_read"]}
+        )
+        assert (client.get("before") is None) == is_refused
+        if is_refused:
+            until_sync(lambda: min(failures(client), default=0) >= 3)
+            assert client.get("runs", int) == len(failures(client)) == 2
             assert client.get("users/bob").value == b"{}"
             return
         until_sync(lambda: all(b"free" in client.get(f"users/{n}").value for n in ("ann", "bob")))
-        for text in ("blind_write", "null_value", "does not get the payload"):
+        for text in ("blind_write", "unvalidated_read", "does not get the payload"):
             until_sync(lambda text=text: text in read_log())
             (line,) = (each for each in read_log().splitlines() if text in each)
             assert place == "threads" or "warning" in line.lower()  # that one has no log format
@@ -73,19 +82,19 @@ def test_a_hazard_is_logged_once_and_shown(place: str, strict: str, tmp_path: Pa
             shown = run_at(cluster.endpoint, *command)
             assert shown.code == 0
             assert "complete: hazard blind_write in complete" in shown.out + shown.err
-            assert f"{of_job}: hazard null_value in clear" in shown.out + shown.err
+            assert f"{of_job}: hazard unvalidated_read in clear" in shown.out + shown.err
         for name in ("complete", of_job):
             run_at(cluster.endpoint, "hook", "dismiss", name, "--hazards")
         assert kinds(client) == {}
 
 
 @pytest.mark.slow
-def test_simulated_code_fails_only_for_its_own_hazard(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulated_code_fails_only_for_its_own_hazard() -> None:
     """Other tasks send the store's requests there, and must not count as a client's reads."""
 
     @workflow("chores")
     def clears(run: Run) -> None:
-        run.step("clear", put, "cleared", None, max_attempts=1)
+        run.step("clear", lambda: {"1": 1, 1: 2})
 
     @hook("first", loop="asyncio")
     async def first(context: AsyncHookContext) -> None:
@@ -101,15 +110,13 @@ def test_simulated_code_fails_only_for_its_own_hazard(monkeypatch: pytest.Monkey
             shown = [row["handler"] for row in await client.hooks.list() if "hazards" in row]
             assert shown == ["clears"]
 
-    monkeypatch.setenv("TREMULA_STRICT", "true")
     SimulatedCluster(0).run(scenario, hooks=[*CORRECT, clears, first], nodes=1)
 
 
 @pytest.mark.slow
-def test_a_strict_local_cluster_has_strict_workers() -> None:
-    """They run in the test's process, which is strict only until the cluster stops."""
-    with LocalCluster(config="[hooks]\nstrict = true") as cluster:
+def test_the_workers_of_a_local_cluster_follow_its_setting() -> None:
+    """They run in the test's process, which has that setting only until the cluster stops."""
+    with LocalCluster(config="[hooks]\nstrict = false") as cluster:
         cluster.start_worker(hazardous.clear)
-        with pytest.raises(JobFailed, match="HazardError"):
-            cluster.client.submit(hazardous.clear).wait(timeout=LONG)
-    assert put("cleared", None) == put("cleared", b"null")
+        cluster.client.submit(hazardous.clear).wait(timeout=LONG)
+    assert is_strict()

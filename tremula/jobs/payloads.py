@@ -55,6 +55,5 @@ def _as_json(payload: object, unreadable: dict[type, Exception] | None = None) -
         from tremula.values import typed_json  # slow to import
 
         data = typed_json.encode_members(payload, unreadable)
-        typed_json.report_lost_zones(payload, data, "a payload that is encoded by its own type")
         text = as_json(data)
     return text.encode()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -11,7 +12,6 @@ from tremula.events.event import Event
 from tremula.limits.keys import INBOX_ID_BYTES_MAX
 from tremula.outbox.connections import insert
 from tremula.outbox.term import log
-from tremula.values.hazards import report_id_in_veto_rule
 
 if TYPE_CHECKING:
     from tremula.runtime.api.context import HookContext
@@ -51,7 +51,9 @@ def _record_id(source: Any, event: Event | None) -> str:
     if hasattr(source, "deliveries"):
         if event is None and len(source.deliveries) > 1:
             raise TypeError("a batch may differ when it is retried: pass each of context.events")
-        return f"{source.handler}/{event_id(source.cluster_id, _revision(event or source.event))}"
+        if source.delivery.is_proposed:
+            return f"{source.handler}/{source.event_id}"
+        return f"{source.handler}/{event_id(source.cluster_id, (event or source.event).revision)}"
     if hasattr(source, "delivery"):
         return _timed_id("job", source.delivery.event)  # without its queue, which can change
     raise TypeError(
@@ -71,10 +73,5 @@ def _warn_of_shared_records() -> None:
 
 def _timed_id(scope: str, event: Event) -> str:
     """A rebuilt cluster repeats revisions, but at other times. A restore keeps both."""
-    return f"{scope}/{_revision(event)}@{event.wall_ms}"
-
-
-def _revision(event: Event) -> int:
-    if not event.revision:
-        report_id_in_veto_rule()
-    return event.revision
+    revision = event.revision or os.urandom(16).hex()  # a write in a veto rule has none yet
+    return f"{scope}/{revision}@{event.wall_ms}"

@@ -20,7 +20,9 @@ CURRENT_CONTEXT: Final[ContextVar[Any]] = ContextVar("hook", default=None)
 class HazardError(Exception):
     """The code was about to do something that can give wrong data. It is not retried."""
 
-    kind: str = ""  # as in the table of hazards
+    def __init__(self, message: str = "", kind: str = "") -> None:
+        super().__init__(message)
+        self.kind: str = kind  # as in the table of hazards
 
 
 class Hazard(NamedTuple):
@@ -46,8 +48,7 @@ def report(kind: str, message: str, *, detail: str = "", only_warns: bool = Fals
     else:
         context._report_hazard(hazard)
     if not only_warns and is_strict():
-        error = HazardError(hazard.text)
-        error.kind = kind
+        error = HazardError(hazard.text, kind)
         if context is not None:
             context._note_refusal(error)
         raise error
@@ -70,15 +71,6 @@ def refusal_behind(error: BaseException | None) -> HazardError | None:
             if isinstance(each, BaseExceptionGroup):
                 pending += reversed(each.exceptions)
     return None
-
-
-def report_id_in_veto_rule() -> None:
-    """Report that code uses the id of a write which has no revision yet."""
-    report(
-        "id_in_veto_rule",
-        "a veto rule reads context.event_id, which is the same for all writes, because"
-        " they are not committed yet: decide from the write and from context.store",
-    )
 
 
 def is_strict() -> bool:

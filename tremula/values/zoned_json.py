@@ -60,6 +60,12 @@ def as_read(data: Any) -> Any:
     return _plain_time(data.partition("[")[0], data) if kind is ExactTime else data
 
 
+def has_suffix(text: str) -> bool:
+    """Whether JSON has a time with a suffix."""
+    body = text.encode()
+    return without_suffixes(body) != body
+
+
 def without_suffixes(body: bytes) -> bytes:
     """Return JSON for a reader with its own parser."""
     return re.sub(_SUFFIXED, rb'\1"', body) if _BRACKET_BYTES in body else body

@@ -123,6 +123,6 @@ class JournaledCall(ABC):
     def decode(self, what: str, data: Any, hint: Any) -> Any:
         """Convert stored data to its type. A mismatch keeps the run for a corrected deploy."""
         try:
-            return typed_json.decode(data, hint)
+            return typed_json.decode_result(data, hint)
         except Exception as error:  # the validators of models may raise anything
             raise self.attempt.give_up(f"{what} does not fit its annotation: {error}") from None

@@ -11,7 +11,6 @@ from typing import Any
 
 from tremula.runtime.calls.results import limited_json
 from tremula.values import typed_json, zoned_json
-from tremula.values.typed_json import Severity
 from tremula.values.typed_json.hints import UnknownName, attribute_annotation
 
 
@@ -48,7 +47,7 @@ def encode(error: BaseException, kind: type[Exception]) -> str:
         if typed_json.is_json(value):
             untyped[name] = value
         else:
-            typed[name] = typed_json.encode_as(value, _hint_of(kind, name), Severity.LOST)
+            typed[name] = typed_json.encode_result(value, _hint_of(kind, name))
     fields = {"args": typed_json.encode(args), "attributes": typed, "untyped": untyped}
     stored = limited_json({"class": kind.__qualname__, **fields})
     _build(kind, zoned_json.loads(stored))
@@ -61,7 +60,7 @@ def _build(kind: type[Exception], data: Any) -> Exception:
     error: Exception = base.__new__(kind, *data["args"])
     base.__init__(error, *data["args"])
     for name, value in data["attributes"].items():
-        object.__setattr__(error, name, typed_json.decode(value, _hint_of(kind, name)))
+        object.__setattr__(error, name, typed_json.decode_result(value, _hint_of(kind, name)))
     for name, value in data["untyped"].items():
         object.__setattr__(error, name, value)
     return error

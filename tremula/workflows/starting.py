@@ -3,7 +3,7 @@
 A run is a job, so starting one is a `job.submit`. Its id becomes the job's unique key, and its
 input the payload. The three ways to start one differ only in how they take that input:
 
-    start_workflow   one value, where None means no input
+    start_workflow   one value or none
     start_item       one value, which may be None (`run.map`)
     start_child      the arguments of a call, mixed with options (`run.child`)
 """
@@ -19,7 +19,7 @@ from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import JobOptions
 from tremula.jobs.payloads import encode_payload
 from tremula.jobs.retention import with_window
-from tremula.values import hazards, typed_json
+from tremula.values import typed_json
 from tremula.workflows.targets import (
     Definition,
     Input,
@@ -62,7 +62,7 @@ def start_workflow(
 ) -> Effect: ...
 def start_workflow(
     target: Any,
-    input: object = None,
+    input: object = ...,
     *,
     id: str | None = None,
     headers: dict[str, str] | None = None,
@@ -71,14 +71,11 @@ def start_workflow(
     """Start a run, unless the workflow has one with this `id`. The options are those of a job."""
     given = options if headers is None else {**options, "headers": headers}
     job = definition_of(target)
-    uses_defaults = input is None and job is not None and job.arguments.are_optional
-    if uses_defaults and job is not None and job.arguments.is_none_ambiguous:
-        hazards.report(
-            "none_as_input",
-            f'start_workflow takes None as no input, so "{job.name}" runs with its default: pass'
-            " that value, or use submit to pass None",
-        )
-    inputs = [] if uses_defaults else [input]
+    if input is None and not (job is not None and job.arguments.is_none_ambiguous):
+        input = ...  # None counts as no input, unless the function can tell the two apart
+    inputs = [input]
+    if input is ...:
+        inputs = [] if job is not None and job.arguments.are_optional else [None]
     return _submission(target, inputs, arguments={}, run_id=id, options=given)
 
 
@@ -154,7 +151,7 @@ def encode_input(definition: Definition | None, input: object) -> object:
     if isinstance(input, bytes) or typed_json.is_json(input):
         return input
     if definition is None or definition.parameter is None:
-        return typed_json.encode_as_own_type(input)
+        return typed_json.encode_as_own_type(input, tolerated=typed_json.Severity.CONVERTED)
     hint = typed_json.annotation(definition.function, definition.parameter.name)
     return typed_json.encode_as(input, hint, typed_json.Severity.CONVERTED)
 
@@ -175,8 +172,10 @@ def signal_workflow(
 
 def signal_job(queue: str, run: int | str, name: str, value: object) -> Effect:
     """Send a signal to a run, given the id or the unique key of its job."""
-    payload = encode_input(None, value)
-    typed_json.report_lost_zones(value, payload, f'the signal "{name}"')
+    if isinstance(value, bytes) or typed_json.is_json(value):
+        payload = value
+    else:  # only a workflow reads it, and that knows the notation of zones
+        payload = typed_json.encode_as_own_type(value, exact_times=True)
     data, content_type = encode_payload(payload)
     content_type = content_type or "application/octet-stream"
     headers = None

@@ -24,7 +24,6 @@ from tremula.events.event import Event
 from tremula.outbox import inbox
 from tremula.outbox.rows import decode, encode
 from tremula.runtime.api.delivery import Delivery
-from tremula.values.hazards import HazardError
 
 DJANGO_PROGRAM = """
 import sys
@@ -210,17 +209,24 @@ def test_one_of_several_concurrent_deliveries_is_new(url: str) -> None:
         assert sum(threads.map(deliver, range(4))) == 1
 
 
-def test_the_inbox_refuses_a_proposed_write_under_strict(monkeypatch: pytest.MonkeyPatch) -> None:
+@only_sqlite
+def test_the_inbox_tells_proposed_writes_apart(url: str) -> None:
     """The writes that a veto rule checks have no revision, in any form of the call."""
-    monkeypatch.setenv("TREMULA_STRICT", "true")
     event = Event._make([None] * len(Event._fields))._replace(revision=0)
     deliveries = (Delivery(event, "a", False),)
-    context = HookContext(
-        deliveries=deliveries, handler="h", attempt=1, fencing_token=1, cluster_id="c", log=None
-    )
-    for arguments in ((context,), (context, event), ("rule", event)):
-        with pytest.raises(HazardError, match="veto rule"):
-            inbox.record(None, *arguments)
+    with transaction(url) as connection:
+        for _ in range(2):
+            context = HookContext(
+                deliveries=deliveries,
+                handler="h",
+                attempt=1,
+                fencing_token=1,
+                cluster_id="c",
+                log=None,
+            )
+            assert inbox.record(connection, context)
+            assert not inbox.record(connection, context, event)
+            assert inbox.record(connection, "rule", event)
 
 
 @only_sqlite

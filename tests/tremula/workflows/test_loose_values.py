@@ -69,9 +69,6 @@ async def test_a_result_that_changes_is_kept(
     def create() -> str:
         return ID
 
-    def count() -> dict[str, int]:
-        return {"17": 1, 17: 2}
-
     def load() -> Account:
         return Account(cached=1)
 
@@ -82,7 +79,7 @@ async def test_a_result_that_changes_is_kept(
 
     @workflow("loose")
     async def parent(run: Run) -> Any:
-        seen.append([await run.step(each.__name__, each) for each in (create, count, load)])
+        seen.append([await run.step(each.__name__, each) for each in (create, load)])
         await run.wait_for_signal("go")
         return await run.child("child", Shop.child, ID)
 
@@ -91,8 +88,8 @@ async def test_a_result_that_changes_is_kept(
         await suspended(handle)
         await handle.signal("go", Booking(AT, ID))
         assert await handle.wait(timeout=LONG) == [str(ID)] * 2
-    assert seen[0] == seen[1] == [str(ID), {"17": 2}, Account()]
-    assert "value.cached" in caplog.text
+    assert seen[0] == seen[1] == [str(ID), Account()]
+    assert "UUID would be read as str" in caplog.text
 
 
 @pytest.mark.slow
@@ -188,9 +185,8 @@ async def test_a_forwarded_time_keeps_its_zone(endpoint: str) -> None:
     assert repr(decode(result["1"], list[datetime])) == repr([AT])
 
 
-@pytest.mark.slow
-def test_none_that_becomes_a_default_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    """Only if the job could have taken None."""
+def test_none_is_no_input_unless_the_job_takes_it() -> None:
+    """Then only an omitted input leaves its default in place."""
 
     @job("q")
     def export(job: JobContext, limit: int | None = 10) -> None: ...
@@ -198,8 +194,6 @@ def test_none_that_becomes_a_default_is_reported(caplog: pytest.LogCaptureFixtur
     @job("q")
     def count(job: JobContext, limit: int = 10) -> None: ...
 
-    start_workflow(count)
-    start_workflow(export, 10)
-    assert not caplog.messages
-    assert start_workflow(export, None) == submit(export)
-    assert '"export" runs with its default' in caplog.text
+    assert start_workflow(count, None) == start_workflow(count) == submit(count)
+    assert start_workflow(export, None) == submit(export, None)
+    assert start_workflow(export) == submit(export)

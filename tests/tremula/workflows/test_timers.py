@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from functools import partial
 from itertools import product
 from typing import Any
@@ -16,7 +17,7 @@ from tests.harness.waiting import until
 from tests.tremula.workflows import timed_flows
 from tests.tremula.workflows.timed_flows import FORMS, HOUR_S
 from tests.tremula.workflows.workers import LONG, fails, run_on_asyncio, states, suspended, working
-from tremula import Run, workflow
+from tremula import JobFailed, Run, workflow
 from tremula.limits.workflows import ENTRIES_WAITING_MAX
 from tremula.testing import Cluster, SimulatedCluster
 from tremula.workflows import timers
@@ -95,17 +96,17 @@ def test_timers_have_a_limit_of_their_own(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize(
     ("name", "clock"), [("measuring", "loop.time()"), ("measuring_on_trio", "trio.current_time()")]
 )
-def test_reading_the_clock_of_the_loop_is_reported(
-    name: str, clock: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_reading_the_clock_of_the_loop_is_refused(name: str, clock: str) -> None:
     """Timers and steps may read it."""
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
-            await (await client.start_workflow(f"timed/{name}")).wait()
+            run = await client.start_workflow(f"timed/{name}")
+            with pytest.raises(JobFailed, match=re.escape(f"{clock} differs")):
+                await run.wait()
+            assert (await run.timeline())["entries"][-1]["state"] == "completed"
 
     simulate(scenario)
-    assert caplog.text.count(f"{clock} differs") == 1
 
 
 @pytest.mark.slow

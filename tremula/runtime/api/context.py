@@ -11,6 +11,7 @@ waits at a `Barrier` until they have committed.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -99,6 +100,7 @@ class Usage:
     refusal: HazardError | None = None  # of the function itself, and not of a step
     changes: tuple[Any, ...] = ()  # the arguments of a hook on keys
     continues_reset = False
+    check_id: str | None = None  # the `event_id` of a veto rule
     function: object = None  # the user's function, for reports
     is_strict: str | None = None  # the setting `strict`, where one process has several nodes
 
@@ -323,9 +325,14 @@ class HookContext:
 
     @property
     def event_id(self) -> str:
-        """An id that is the same for every attempt on every node, for deduplication elsewhere."""
+        """An id that is the same for every attempt on every node, for deduplication elsewhere.
+
+        A write that a veto rule checks has no event yet, so each check has an id of its own.
+        """
         if self.delivery.is_proposed:
-            hazards.report_id_in_veto_rule()
+            if self.usage.check_id is None:
+                self.usage.check_id = f"{self.cluster_id}-check-{os.urandom(16).hex()}"
+            return self.usage.check_id
         return event_id(self.cluster_id, self.revision)
 
     def content(self) -> Any:

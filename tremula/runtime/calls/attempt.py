@@ -31,7 +31,7 @@ from tremula.runtime.api.exceptions import (
     Stopped,
 )
 from tremula.runtime.api.marks import MARK
-from tremula.runtime.calls import hook_results, output
+from tremula.runtime.calls import hook_results, output, refusals
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import CURRENT, capture_logging, log
@@ -50,6 +50,7 @@ from tremula.runtime.calls.results import (
 from tremula.runtime.calls.tracebacks import error_text, user_traceback
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import SCALARS, call_blocking, errors_in, resolve
+from tremula.values.hazards import refusal_behind
 from tremula.values.read_sets import CHECK
 
 _OUTCOME_ERRORS: Final = (Retry, Snooze, GiveUp)
@@ -288,6 +289,7 @@ class _HookAttempt(_Attempt):
         return super().__enter__()
 
     def call(self, function: Function) -> object:
+        refusals.raise_again(self._context)
         return call_hook(function, self._context)
 
     def accept(self, returned: object) -> None:
@@ -312,6 +314,8 @@ class _HookAttempt(_Attempt):
 
     def _failure(self, error: BaseException) -> Failed:
         failed = failure_of(error)
+        if refusal := refusal_behind(error):
+            refusals.remember(self._context, refusal)
         # The chain of hooks that trigger each other is too long. A retry would fail in the same
         # way, and hold up the later events of the key.
         if all(isinstance(e, Rejected) and e.reason == "hops_exceeded" for e in errors_in(error)):
@@ -368,7 +372,8 @@ class _JobAttempt(_Attempt):
         if isinstance(error, SystemExit):
             text = f"RuntimeError: the function called sys.exit({error.code!r})"
             failed = replace(failed, error=error_text(text))
-        return replace(failed, final=not any(map(self._is_retried, errors_in(error))))
+        is_retried = not refusal_behind(error) and any(map(self._is_retried, errors_in(error)))
+        return replace(failed, final=not is_retried)
 
     def _is_retried(self, error: BaseException) -> bool:
         if isinstance(error, GiveUp):

@@ -40,7 +40,6 @@ def failure_of(
             # Without its location, since a veto's caller sees it.
             keep_tail(f"HazardError: {refusal}", ERROR_BYTES_MAX),
             final=True,
-            is_hazard=True,
             traceback=full_traceback(error),
             cause=error,
         )

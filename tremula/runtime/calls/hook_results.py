@@ -27,7 +27,6 @@ from tremula.runtime.calls.results import hook_outcome, known_result_type, limit
 from tremula.runtime.tasks.callables import SCALARS, errors_in, leaves
 from tremula.values import typed_json, zoned_json
 from tremula.values.typed_json import hints
-from tremula.values.typed_json.decoding import decode_complete
 
 _FUNCTIONS_CACHED_MAX: Final = 1_024
 
@@ -94,7 +93,7 @@ def _finish(delivery: Delivery, status: str, body: bytes, content_type: str | No
 def _encode(value: object, hint: Any) -> tuple[bytes, str | None]:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value), None
-    data = typed_json.encode_as(value, hint, typed_json.Severity.LOST)  # as for jobs
+    data = typed_json.encode_result(value, hint)
     return limited_json(data).encode(), JSON
 
 
@@ -126,6 +125,6 @@ def decode_result(body: bytes, hint: Any) -> Any:
     """Decode a result for the caller. A mismatch raises ValueError, but the call has committed."""
     data = zoned_json.loads(body)
     try:
-        return None if data is None else decode_complete(data, hint, body)
+        return None if data is None else typed_json.decode_result(data, hint, body)
     except (TypeError, ValueError) as error:
         raise ValueError(f"the call has committed, but its result does not fit: {error}") from None

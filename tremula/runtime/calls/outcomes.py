@@ -66,7 +66,6 @@ class Failed:
     hold_handler_ms: int | None = None  # pause the whole handler this long; 0 means breaker_open_ms
     exchange: Exchange | None = None  # webhooks only
     did_not_run: bool = False  # it returned its work instead of doing it
-    is_hazard: bool = False  # it was refused for a hazard, so only other code can succeed
     quoted: str = ""  # the part of `error` that is a command's stderr or a receiver's response
     never_blocks: bool = False  # no change can make it succeed, so `block` dead-letters it too
     reads: Sequence[Any] = field(default=(), compare=False)  # through the store
@@ -115,7 +114,6 @@ _SENT_FIELDS: Final[dict[str, Any]] = {
     "hold_handler_ms": int | None,
     "exchange": tuple | list | None,
     "did_not_run": bool,
-    "is_hazard": bool,
     "quoted": str,
     "traceback": str,
     "never_blocks": bool,

@@ -25,12 +25,12 @@ from tremula.runtime.api.marks import MARK, Mark
 from tremula.runtime.api.value_types import ValueType
 from tremula.runtime.calls.logs import log
 from tremula.runtime.tasks.callables import validate_callable
-from tremula.values import typed_json
+from tremula.values import typed_json, zoned_json
 from tremula.values.signatures import signature_of
 from tremula.values.typed_json import hints
 from tremula.values.typed_json.changes import warn_once
 from tremula.values.typed_json.decoding import decode_complete
-from tremula.values.typed_json.records import is_model
+from tremula.values.typed_json.records import is_model, is_record
 from tremula.values.typed_json.shapes import without_python_names
 
 _WRITTEN: Final = SYSTEM_TOPICS[KV_WRITE_COMMITTED]
@@ -174,6 +174,17 @@ def encode_for_hook(function: Callable[..., Any], payload: object) -> tuple[obje
         if payload is not None and second.default is not Parameter.empty:
             raise TypeError(f'"{second.name}" would keep its default: remove that default')
     return payload, None
+
+
+def encode_with_zones(function: Callable[..., Any], payload: object) -> str | None:
+    """Return a payload as JSON, if that gives the function zones which `publish` leaves out."""
+    if isinstance(payload, bytes) or is_record(payload) or typed_json.is_json(payload):
+        return None
+    try:
+        text, _ = encode_for_hook(function, payload)
+    except TypeError, ValueError:  # the hook decides whether the payload fits
+        return None
+    return text if isinstance(text, str) and zoned_json.has_suffix(text) else None
 
 
 def _cached_parameter(function: Callable[..., Any]) -> PayloadParameter | None:

@@ -33,8 +33,6 @@ if TYPE_CHECKING:
     from tremula.runtime.calls.context import JobContext
 
 _SCALARS: Final = (int, str, bool, float)
-# Store a result even if decoding will not restore all of it. A refusal would lose the whole result.
-_TOLERATED: Final = typed_json.Severity.LOST
 
 
 def hook_outcome(returned: object) -> Outcome:
@@ -67,8 +65,8 @@ def job_outcome(function: Callable[..., Any], job: JobContext, returned: object)
         return Succeeded(tuple(only_effects))
     try:
         return Succeeded(tuple(effects), result=encode_job_result(function, returned))
-    except HazardError as error:
-        raise Refused(f"the result cannot be stored: {error}") from None
+    except HazardError:
+        raise
     except Exception as error:  # properties and serializers may raise anything
         if any(isinstance(value, Effect) for value in leaves(returned)):
             raise Refused(
@@ -134,7 +132,7 @@ def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
 def encode_result(returned: Any, hint: Any) -> str:
     """Return the result of a step or a child as JSON. Raises GiveUp if it cannot be stored."""
     try:
-        return limited_json(typed_json.encode_as(returned, hint, _TOLERATED))
+        return limited_json(typed_json.encode_result(returned, hint))
     except (TypeError, ValueError) as error:
         raise GiveUp(f"the result cannot be stored: {error}") from None
 
@@ -152,7 +150,7 @@ def encode_job_result(function: Callable[..., Any], returned: object) -> str | b
     if definition is None or not definition.arguments.is_typed:  # it may be annotated loosely
         with suppress(TypeError):
             return limited_json(returned)
-    return limited_json(typed_json.encode_as(returned, known_result_type(function), _TOLERATED))
+    return limited_json(typed_json.encode_result(returned, known_result_type(function)))
 
 
 def known_result_type(function: Callable[..., Any]) -> Any:

@@ -8,11 +8,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from tremula.values import hazards, zoned_json
-from tremula.values.typed_json.changes import Severity, ValueChanged, report
+from tremula.values import zoned_json
+from tremula.values.typed_json.changes import Severity, ValueChanged, ValueRefused, report
 from tremula.values.typed_json.comparison import find_changes
-from tremula.values.typed_json.decoding import REQUIRES_KEYS, decode
+from tremula.values.typed_json.decoding import REQUIRES_KEYS, decode, decode_complete
 from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS, encode, is_json
+from tremula.values.typed_json.excluded import IS_RESULT
 from tremula.values.typed_json.hints import annotation
 from tremula.values.typed_json.records import is_record
 
@@ -20,12 +21,13 @@ __all__ = [
     "Severity",
     "annotation",
     "decode",
+    "decode_result",
     "encode",
     "encode_as",
     "encode_as_own_type",
     "encode_members",
+    "encode_result",
     "is_json",
-    "report_lost_zones",
 ]
 
 
@@ -41,22 +43,46 @@ def encode_as(value: Any, hint: Any, tolerated: Severity = Severity.NONE) -> Any
     return data
 
 
-def encode_as_own_type(value: Any, unreadable: dict[type, Exception] | None = None) -> Any:
+def encode_result(value: Any, hint: Any) -> Any:
+    """Like `encode_as`, but without what the value's classes leave out. Raises HazardError too."""
+    token = IS_RESULT.set(True)
+    try:
+        return encode_as(value, hint, Severity.LOST)
+    finally:
+        IS_RESULT.reset(token)
+
+
+def decode_result(data: Any, hint: Any, body: bytes | None = None) -> Any:
+    """Reverse `encode_result`. With `body`, check the data as `decode_complete` does."""
+    token = IS_RESULT.set(True)
+    try:
+        return decode(data, hint) if body is None else decode_complete(data, hint, body)
+    finally:
+        IS_RESULT.reset(token)
+
+
+def encode_as_own_type(
+    value: Any,
+    unreadable: dict[type, Exception] | None = None,
+    *,
+    tolerated: Severity = Severity.OMITTED,
+    exact_times: bool = False,
+) -> Any:
     """Like `encode_as`, for a reader whose annotation is unknown, such as that of a signal.
 
     A class that cannot read its own data is added to `unreadable`, with its error.
     """
     if not is_record(value):
-        return encode(value)
+        return encode(value, exact_times=exact_times)
     try:
-        return encode_as(value, type(value), Severity.CONVERTED)
-    except ValueChanged:
-        raise
+        return encode_as(value, type(value), tolerated)
+    except ValueChanged as change:
+        raise ValueRefused(str(change), change.severity) from None
     except (TypeError, ValueError) as error:
         # A reader that asks for this class gets the error, and others can use the data.
         if unreadable is not None:
             unreadable[type(value)] = error
-        return encode(value)
+        return encode(value, exact_times=exact_times)
 
 
 def encode_members(value: Any, unreadable: dict[type, Exception] | None = None) -> Any:
@@ -75,7 +101,9 @@ def _with_encoded_records(value: Any, unreadable: dict[type, Exception] | None) 
     if type(value) in SCALARS:
         return value
     if is_record(value):
-        return encode_as_own_type(value, unreadable)
+        # The value of a key may omit nothing, because it is the only copy.
+        tolerated = Severity.OMITTED if unreadable is None else Severity.CONVERTED
+        return encode_as_own_type(value, unreadable, tolerated=tolerated)
     if isinstance(value, dict):
         return {key: _with_encoded_records(item, unreadable) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -95,20 +123,6 @@ def _find_unreadable(value: Any, unreadable: dict[type, Exception]) -> None:
     elif isinstance(value, (*COLLECTIONS, Mapping)):
         for item in value.values() if isinstance(value, Mapping) else value:
             _find_unreadable(item, unreadable)
-
-
-def report_lost_zones(value: Any, data: Any, subject: str) -> None:
-    """Report a hazard if `data`, the stored form of a value, has only the offsets of its times.
-
-    Adding the zones would break the untyped readers of older workers.
-    """
-    has_zones = zoned_json.has_exact_time
-    if data is not value and has_zones(encode(value, exact_times=True)) and not has_zones(data):
-        hazards.report(
-            "lost_time_zone",
-            "a value keeps only the UTC offset of a time: use a dataclass to keep its zone",
-            detail=subject,
-        )
 
 
 def _choose_notation(value: Any, plain: Any, hint: Any) -> tuple[Any, list[ValueChanged]]:

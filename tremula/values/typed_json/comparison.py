@@ -16,10 +16,11 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any, Final
 
-from tremula.values.typed_json import hints, records, times
+from tremula.values.typed_json import hints, models, records, times
 from tremula.values.typed_json.changes import Severity, ValueChanged, warn_once
 from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS
 from tremula.values.typed_json.places import KEYS, Part, Place, Root
+from tremula.values.typed_json.shapes import schema_of
 from tremula.values.zoned_json import PlainTime
 
 _JSON_TYPES: Final = SCALARS | {list, dict, PlainTime}
@@ -136,11 +137,29 @@ def _compare_records(value: Any, restored: Any, place: Place) -> None:
     if records.is_model(type(value)):
         _report_unset_fields(value)
     for name, item in fields.items():
+        known = len(place.changes)
         if item is not None and found.get(name) is None:
             part = Part(place, restored, name)
             place.changes.append(_change(part, f"it would be lost: {_ADVICE}"))
         else:
             _compare_part(item, found.get(name), place, restored, name)
+        if len(place.changes) > known and records.is_model(type(value)):
+            _excuse_omissions(value, restored, name, place.changes[known:])
+
+
+def _excuse_omissions(model: Any, restored: Any, name: str, changes: list[ValueChanged]) -> None:
+    """Mark the changes of a field that the model's own JSON form asks for."""
+    if name not in records.omitted_names(model):
+        # A serializer may round a value. If the copy is written differently, a validator has
+        # changed it again, as by hashing a hash.
+        if schema_of(type(model)).writes_in_place:
+            return
+        options = {"mode": "json", "include": None if models.is_root(model) else {name}}
+        if model.model_dump(**options) != restored.model_dump(**options):
+            return
+        changes = [each for each in changes if each.severity is Severity.LOST]
+    for change in changes:
+        change.severity = Severity.OMITTED
 
 
 def _report_unset_fields(model: Any) -> None:

@@ -21,7 +21,7 @@ from math import inf
 from typing import Any, Final, cast
 
 from tremula.values.signatures import annotations_of
-from tremula.values.typed_json import hints, numbers, times
+from tremula.values.typed_json import excluded, hints, numbers, times
 from tremula.values.typed_json.records import is_model
 from tremula.values.typed_json.shapes import Path, Shape, item_at, schema_of, without_python_names
 from tremula.values.zoned_json import PlainTime
@@ -146,6 +146,10 @@ class Translator:
     def validate(self, data: Any, kind: Any, **options: Any) -> Any:
         self._may_fall_back = may_fall_back(data, kind)
         data = self._translate(data, schema_of(kind).root)
+        if excluded.IS_RESULT.get() and (validator := excluded.validator_of(kind)):
+            if self._has_objects:
+                return validator.validate_python(data, strict=False, **options)
+            return validator.validate_json(json.dumps(data), **options)
         if self._has_objects:
             return kind.model_validate(data, strict=False, **options)
         return kind.model_validate_json(json.dumps(data), **options)

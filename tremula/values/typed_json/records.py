@@ -42,6 +42,16 @@ def private_data_of(record: Any) -> dict[str, Any]:
     return {name: item if has_equality(item) else None for name, item in private.items()}
 
 
+def omitted_names(record: Any) -> set[str]:
+    """Return the excluded fields and the private attributes of a model."""
+    names = set(getattr(record, "__pydantic_private__", None) or ())
+    for name, field in getattr(type(record), "model_fields", {}).items():
+        condition = getattr(field, "exclude_if", None)
+        if field.exclude or (condition and name in vars(record) and condition(vars(record)[name])):
+            names.add(name)
+    return names
+
+
 def has_equality(value: Any) -> bool:
     """Whether `==` can tell that a copy has the same value."""
     kind: Any = type(value)

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final
 
 from tremula.workflows.runtimes.base import LoopTimer
-from tremula.workflows.runtimes.loop_clock import warn_of_clock
+from tremula.workflows.runtimes.loop_clock import check_reader
 
 OBSERVER: Final[ContextVar[Callable[[LoopTimer], None] | None]] = ContextVar(
     "observer", default=None
@@ -39,7 +39,7 @@ def observe(loop: Any) -> None:
 def _observed_time(original: Callable[[], float]) -> Callable[[], float]:
     def time() -> float:
         if OBSERVER.get() is not None:
-            warn_of_clock(sys._getframe(1), "loop.time()", "asyncio.timeout")
+            check_reader(sys._getframe(1), "loop.time()", "asyncio.timeout")
         return original()
 
     return time

@@ -23,7 +23,7 @@ from typing import Any, Final
 import trio
 from trio.lowlevel import Abort, Task
 
-from tremula.workflows.runtimes.loop_clock import warn_of_clock
+from tremula.workflows.runtimes.loop_clock import check_reader
 
 _ORDER: Final[ContextVar[TaskOrder]] = ContextVar("task_order")
 
@@ -132,7 +132,7 @@ class TaskOrder:
 
 @cache
 def _watch_clock() -> None:
-    """Wrap `trio.current_time` to warn workflows that read it, because a replay gets other times.
+    """Wrap `trio.current_time` to refuse workflows that read it, because replays get other times.
 
     The clock of a running loop cannot be replaced, so this replaces the function.
     """
@@ -140,12 +140,12 @@ def _watch_clock() -> None:
 
     @wraps(original)
     def current_time() -> float:
-        """Return Trio's time, with a warning if a workflow function reads it. Hot path."""
+        """Return Trio's time, unless a workflow function reads it. Hot path."""
         order = _ORDER.get(None)
         if order is not None and trio.lowlevel.in_trio_task():
             state = order.tasks.get(trio.lowlevel.current_task())
             if state is not None and not state.is_in_call:
-                warn_of_clock(sys._getframe(1), "trio.current_time()", "trio.move_on_after")
+                check_reader(sys._getframe(1), "trio.current_time()", "trio.move_on_after")
         return original()
 
     trio.current_time = current_time

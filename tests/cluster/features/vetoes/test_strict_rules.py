@@ -1,4 +1,4 @@
-"""Veto functions under `strict`."""
+"""Hazards in veto functions."""
 
 from pathlib import Path
 
@@ -14,13 +14,14 @@ from tremula import hook, put
 @hook()
 def sign(context, text: str):
     if text == "id":
-        print(context.event_id)
+        assert context.event_id == context.event_id
+        return put(context.key, context.event_id)
+    if text == "call":
+        context.client.call("sign")
     return put(context.key, text + context.store.get("signature", str))
 """
 CONFIG = """
 [hooks]
-runtime = "declared"
-strict = true
 modules = ["signing"]
 
 [[hooks.veto]]
@@ -34,7 +35,7 @@ timeout = "2s"
 
 
 @pytest.mark.slow
-def test_a_rule_transforms_from_its_store_but_has_no_event_id(tmp_path: Path) -> None:
+def test_a_rule_transforms_from_its_store_and_has_an_id_of_its_own(tmp_path: Path) -> None:
     """Its put is no blind write, and its read is no second effect. A hazard allows nothing."""
     (tmp_path / "signing.py").write_text(RULES)
     with running_node(tmp_path, CONFIG) as address, open_client(address) as client:
@@ -43,6 +44,9 @@ def test_a_rule_transforms_from_its_store_but_has_no_event_id(tmp_path: Path) ->
         note = client.get("notes/1")
         assert note is not None
         assert note.value == b"Thanks, Ann"
-        with pytest.raises(Vetoed, match="a veto rule reads") as refusal:
-            client.put("notes/2", "id")
+        for key in ("notes/2", "notes/3"):
+            client.put(key, "id")
+        assert client.get("notes/2", str) != client.get("notes/3", str)
+        with pytest.raises(Vetoed, match="HazardError") as refusal:
+            client.put("notes/4", "call")
         assert ".py" not in str(refusal.value)

@@ -11,10 +11,13 @@ from tremula import (
     Change,
     HazardError,
     HookContext,
+    JobContext,
+    Retry,
     compare,
     delete,
     hook,
     increment,
+    job,
     publish_later,
     put,
     txn,
@@ -42,7 +45,7 @@ HAZARDS: list[tuple[str, Action]] = [
     ("blind_write", lambda context, change: context.client.batch([put(change.key, 2)]) and None),
     ("blind_write", put_with_client),
     ("unvalidated_read", lambda context, change: context.client.get("absent")),
-    ("null_value", lambda context, change: put("other", None)),
+    ("timer_without_key", lambda context, change: publish_later("t", 1, delay="1s", name="n")),
 ]
 CORRECT: list[Action] = [
     lambda context, change: put(change.key, 1 + context.store.get(change.key)),
@@ -64,7 +67,13 @@ def handle_one_key(cluster: FakeCluster, action: Action, key: str = "k/a") -> No
     cluster.run_hooks(on_key)
 
 
-@pytest.mark.parametrize(("kind", "action"), HAZARDS, ids=count())
+@pytest.fixture
+def lenient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TREMULA_STRICT", "false")
+
+
+@pytest.mark.usefixtures("lenient")
+@pytest.mark.parametrize(("kind", "action"), HAZARDS[:-1], ids=count())
 def test_a_hazard_is_logged_once_and_commits(
     fake_cluster: FakeCluster, caplog: pytest.LogCaptureFixture, kind: str, action: Action
 ) -> None:
@@ -79,11 +88,10 @@ def test_a_hazard_is_logged_once_and_commits(
 
 
 @pytest.mark.parametrize(("kind", "action"), HAZARDS, ids=count())
-def test_strict_refuses_a_hazard_every_time(
-    fake_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, kind: str, action: Action
+def test_a_hazard_is_refused_every_time(
+    fake_cluster: FakeCluster, kind: str, action: Action
 ) -> None:
     """Nothing is written."""
-    monkeypatch.setenv("TREMULA_STRICT", "true")
     for key in ("k/a", "k/b"):
         with pytest.raises(HazardError) as caught:
             handle_one_key(fake_cluster, action, key)
@@ -93,15 +101,13 @@ def test_strict_refuses_a_hazard_every_time(
 
 
 @pytest.mark.parametrize("action", CORRECT, ids=count())
-def test_strict_accepts_the_correct_forms(
-    fake_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, action: Action
-) -> None:
+def test_the_correct_forms_are_accepted(fake_cluster: FakeCluster, action: Action) -> None:
     """The commit validates the key, or the hook leaves it alone."""
-    monkeypatch.setenv("TREMULA_STRICT", "true")
     handle_one_key(fake_cluster, action)
     assert fake_cluster.client.get("ran")
 
 
+@pytest.mark.usefixtures("lenient")
 @pytest.mark.parametrize("reads", [True, False])
 def test_a_record_must_be_read_by_the_hook(
     fake_cluster: FakeCluster, caplog: pytest.LogCaptureFixture, reads: bool
@@ -120,14 +126,65 @@ def test_a_record_must_be_read_by_the_hook(
     assert ("blind_write" in caplog.text) != reads
 
 
-def test_strict_also_applies_outside_an_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A unit test may call a hook's function directly."""
-    monkeypatch.setenv("TREMULA_STRICT", "true")
-    with pytest.raises(HazardError, match="a timer without a key"):
-        publish_later("t", b"", delay="1s", name="n")
-    for off in ("0", "False"):
-        monkeypatch.setenv("TREMULA_STRICT", off)
-        publish_later("t", b"", delay="1s", name="n")
+def test_a_timer_needs_no_key_if_its_event_has_none(fake_cluster: FakeCluster) -> None:
+    """Then `key=context.key` is None too."""
+
+    @hook("beat")
+    def watch(context: HookContext) -> Any:
+        return publish_later("beat", b"", key=context.key, delay="1h", name="watchdog")
+
+    fake_cluster.client.publish("beat", b"")
+    fake_cluster.run_hooks(watch)
+    assert len(fake_cluster.client.timers("watch").timers) == 1
+
+
+@pytest.mark.parametrize("on_failure", ["dead_letter", "block"])
+@pytest.mark.parametrize(
+    "wrap",
+    [lambda error: error, lambda error: ExceptionGroup("", [OSError(), error]), lambda _: Retry()],
+    ids=["plain", "group", "retry"],
+)
+def test_a_refused_function_runs_once(
+    fake_cluster: FakeCluster, on_failure: Any, wrap: Callable[[Exception], Exception]
+) -> None:
+    """That holds whatever it raises instead, and whatever its retry policy is."""
+    mails = []
+
+    def notify(context: HookContext) -> None:
+        mails.append(context.handler)
+        try:
+            context.client.call("other")
+        except HazardError as error:
+            raise wrap(error) from None
+
+    @hook("orders", on_failure=on_failure)
+    def on_order(context: HookContext) -> None:
+        notify(context)
+
+    @job("mails", retry_on=Exception)
+    def remind(job: JobContext) -> None:
+        notify(job)
+
+    fake_cluster.client.publish("orders", b"")
+    fake_cluster.client.submit(remind)
+    for _ in range(3):
+        fake_cluster.run_hooks(on_order, raise_errors=False)
+        fake_cluster.run_jobs(remind, raise_errors=False)
+        fake_cluster.advance("1h", raise_errors=False)
+    assert mails == ["on_order", "remind"]
+
+
+def test_none_is_an_input_if_the_function_takes_it(fake_cluster: FakeCluster) -> None:
+    """Without an input, the default applies."""
+
+    @job("chores")
+    def limit(job: JobContext, most: int | None = 10) -> str:
+        return str(most)
+
+    client = fake_cluster.client
+    runs = [client.start_workflow(limit, None), client.start_workflow(limit)]
+    fake_cluster.run_jobs(limit)
+    assert [each.wait() for each in runs] == ["None", "10"]
 
 
 async def test_a_report_is_repeated_but_not_its_log_line(autojump_clock: object) -> None:

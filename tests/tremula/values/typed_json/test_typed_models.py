@@ -19,7 +19,6 @@ from typing_extensions import TypedDict
 from tests.tremula.values.typed_json.samples import REPEATED, Login, Size, T, store_and_restore
 from tremula import Effect, put
 from tremula.values.typed_json import decode, encode, encode_as_own_type
-from tremula.workflows.starting import signal_job
 
 
 class Retry(BaseModel):
@@ -203,17 +202,3 @@ def test_unset_fields_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(2):
         store_and_restore([UserPatch(email="a")], list[UserPatch])
     assert caplog.text.count("unset fields of UserPatch") == 1
-
-
-def test_a_signal_reports_a_lost_zone(caplog: pytest.LogCaptureFixture) -> None:
-    """A model keeps it, and a fixed offset has none to lose."""
-
-    class Meeting(BaseModel):
-        at: datetime
-
-    for value in (Meeting(at=REPEATED), datetime.fromisoformat(REPEATED.isoformat()), b"", "a"):
-        signal_job("q", 1, "kept", value)
-    assert not caplog.messages
-    signal_job("q", 1, "bare", REPEATED)
-    signal_job("q", 1, "nested", {"at": REPEATED})
-    assert caplog.text.count("only the UTC offset") == 2

@@ -34,7 +34,8 @@ from tremula.client.api.requesting import (
 from tremula.client.api.results import Event, Reply, Timer, TimerPage
 from tremula.client.connection.connector import log
 from tremula.effects import Effects, WithEffects
-from tremula.errors import ConnectionLost, DefiniteError, Malformed, partly_applied_if
+from tremula.errors import ConnectionLost, DefiniteError, Malformed, Rejected, partly_applied_if
+from tremula.jobs.options import JSON
 from tremula.limits.events import REPLY_MS_MAX
 from tremula.protocol import CALL, LINEARIZABLE
 from tremula.runtime.tasks import causes, tracing
@@ -257,8 +258,24 @@ class Calling(Requesting):
 
         handler, topic, hint = raises_malformed(target_of)(hook, options.get("topic"))
         options["topic"] = topic
-        body, content_type = await self._call_raw(handler, payload, **options)
+        body, content_type = await self._call_function(hook, handler, payload, options)
         return body if content_type is None else decode_result(body, hint)
+
+    async def _call_function(
+        self, function: Callable[..., Any], handler: str, payload: object, options: CallOptions
+    ) -> tuple[bytes, str | None]:
+        """Like `_call_raw`, but times keep their zones if the function annotates them."""
+        from tremula.runtime.calls.payloads import encode_with_zones  # slow to import
+
+        zoned = None if options.get("content_type") else encode_with_zones(function, payload)
+        if zoned is not None:
+            as_json: CallOptions = {**options, "content_type": JSON}
+            try:
+                return await self._call_raw(handler, zoned, **as_json)
+            except Rejected as error:  # the key's first call may have had only the offsets
+                if error.reason != "idempotency_key_reused":
+                    raise
+        return await self._call_raw(handler, payload, **options)
 
     async def _call_raw(
         self, handler: str, payload: object, **options: Unpack[CallOptions]

@@ -141,7 +141,7 @@ class JobHandle(Generic[Result_co]):
         if self.result_type is not Any and result is not None:
             from tremula.values import typed_json
 
-            result = raises_malformed(typed_json.decode)(result, self.result_type)
+            result = raises_malformed(typed_json.decode_result)(result, self.result_type)
         return cast(Result_co, result)
 
     async def signal(self, name: str, value: object = None, **wait: Unpack[TimeoutOptions]) -> None:
@@ -438,7 +438,7 @@ class Queueing(Requesting):
     async def start_workflow(
         self,
         target: Any,
-        input: object = None,
+        input: object = ...,
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],

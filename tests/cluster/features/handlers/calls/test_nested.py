@@ -57,9 +57,10 @@ async def transfer(run: Run) -> None:
 
 
 def test_the_fake_reports_a_hook_once(
-    fake_cluster: FakeCluster, caplog: pytest.LogCaptureFixture
+    fake_cluster: FakeCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The calls still work, and the message names the three correct forms."""
+    monkeypatch.setenv("TREMULA_STRICT", "false")
     fake_cluster.run_hooks(sell, charge)
     for _ in range(2):
         fake_cluster.client.call(sell)
@@ -69,11 +70,8 @@ def test_the_fake_reports_a_hook_once(
     assert fake_cluster.effects() == [increment("charges")] * 2
 
 
-def test_strict_refuses_the_call_before_it_is_sent(
-    fake_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_call_is_refused_before_it_is_sent(fake_cluster: FakeCluster) -> None:
     """A job needs only an idempotency key."""
-    monkeypatch.setenv("TREMULA_STRICT", "true")
     fake_cluster.client.publish("sell", b"")
     with pytest.raises(HazardError) as in_hook:
         fake_cluster.run_hooks(sell, charge)
@@ -86,8 +84,9 @@ def test_strict_refuses_the_call_before_it_is_sent(
 
 
 @pytest.mark.slow
-def test_each_step_that_can_be_interrupted_is_reported() -> None:
+def test_each_step_that_can_be_interrupted_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """So is the workflow's own code."""
+    monkeypatch.setenv("TREMULA_STRICT", "false")
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:

@@ -276,8 +276,11 @@ def test_a_hook_at_the_limit_of_dead_letters_is_reported(monkeypatch: pytest.Mon
     simulated(scenario)()
 
 
-def test_forgotten_keys_are_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_forgotten_keys_are_reported(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A call from a hook needs an idempotency key, and a timer needs the key of its event."""
+    monkeypatch.setenv("TREMULA_STRICT", "false")
 
     @hook("outer")
     async def outer(context: AsyncHookContext, key: str | None) -> Effect:
@@ -287,7 +290,7 @@ def test_forgotten_keys_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             for key, warnings in (("given", 0), (None, 1), (None, 1)):
-                await client.call(outer, key)
+                await client.call(outer, key, key="ann")
                 assert caplog.text.count("without an idempotency_key") == warnings
                 assert caplog.text.count("a timer without a key") == warnings
 
