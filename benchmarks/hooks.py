@@ -31,7 +31,7 @@ HOOKS = """
 from tremula import hook, put
 @hook("empty")
 def empty(context): pass
-@hook("awaited")
+@hook("awaited", loop="trio")
 async def awaited(context): pass
 @hook("write")
 def write(context): return put(f"seen/{context.key}", b"1")

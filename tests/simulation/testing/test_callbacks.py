@@ -1,5 +1,6 @@
-"""asyncio code gets its callbacks. The tests with `released` in their names also pass on 0.4."""
+"""asyncio code gets its callbacks."""
 
+import asyncio
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -9,7 +10,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import trio
 
 from tremula.runtime.api.decorators import CALLBACKS
 from tremula.testing import Cluster, SimulatedCluster
@@ -26,7 +26,7 @@ def connect():
 def handle(context):
     note("handled")
 """
-TRIO = "import trio" + SYNC.replace("def handle", "async def handle") + "    await trio.sleep(0)"
+TRIO = SYNC.replace('")\ndef handle', '", loop="trio")\nasync def handle')
 UNREACHABLE_DATABASE = """
 import asyncio
 pools = {}
@@ -73,16 +73,16 @@ async def handle(context):
 """
 
 
-class TrioPool:
+class FakePool:
     def __init__(self) -> None:
         self.rows: list[str] = []
 
     @asynccontextmanager
-    async def acquire(self) -> AsyncIterator["TrioPool"]:
+    async def acquire(self) -> AsyncIterator["FakePool"]:
         yield self
 
     async def put(self, row: str) -> None:
-        await trio.sleep(0.01)  # sleep: on virtual time
+        await asyncio.sleep(0.01)  # sleep: on virtual time
         self.rows.append(row)
 
 
@@ -110,28 +110,28 @@ def handle_an_order(project: Path, source: str, **options: Any) -> None:
 
 
 @pytest.mark.parametrize("source", [SYNC, TRIO], ids=["sync", "trio"])
-def test_released_tests_without_asyncio_run_no_callbacks(project: Path, source: str) -> None:
+def test_code_without_asyncio_gets_no_callbacks(project: Path, source: str) -> None:
     """They could open a real database."""
     calls: list[str] = []
     handle_an_order(project, source, outside={"note": calls.append})
     assert calls == ["handled"]
 
 
-def test_released_tests_replace_asyncio_libraries_with_trio_fakes(project: Path) -> None:
+def test_a_fake_replaces_the_use_of_a_pool(project: Path) -> None:
     """The callback fails, but nothing needs it."""
-    pool = TrioPool()
+    pool = FakePool()
     handle_an_order(project, UNREACHABLE_DATABASE, outside={"acquire": pool.acquire})
     assert pool.rows == ["handled"]
 
 
-def test_released_tests_replace_the_holder_of_a_pool(project: Path) -> None:
+def test_a_fake_replaces_the_holder_of_a_pool(project: Path) -> None:
     """The callback does not overwrite the fake's attribute."""
-    pool = TrioPool()
+    pool = FakePool()
     handle_an_order(project, POOL_IN_AN_OBJECT, outside={"state": SimpleNamespace(pool=pool)})
     assert pool.rows == ["handled"]
 
 
-def test_released_tests_set_the_pool_of_a_shared_module(project: Path) -> None:
+def test_a_fake_is_the_pool_of_a_shared_module(project: Path) -> None:
     """Its callback does not overwrite the fake."""
 
     class Pool(list[str]):

@@ -16,7 +16,8 @@ from tremula.limits.events import ERROR_BYTES_MAX, REDELIVERY_DELAY_MS_MAX
 from tremula.runtime.api.exceptions import GiveUp, Refused, TryAgain, Veto, retry_delay_ms
 from tremula.runtime.calls.outcomes import Failed
 from tremula.runtime.calls.tracebacks import error_line, full_traceback
-from tremula.runtime.tasks.callables import NotRun, errors_in, is_wrong_loop
+from tremula.runtime.tasks.callables import NotRun, errors_in
+from tremula.runtime.tasks.wrong_loop import WrongLoop
 from tremula.values.encoding import keep_tail
 from tremula.values.hazards import refusal_behind
 
@@ -25,10 +26,6 @@ _NO_DEBUGGER: Final = (
     "BdbQuit: the debugger has quit, or has no terminal. To debug a function, run it in your own"
     " program, with client.hook_worker or client.work"
 )
-LOOP_ADVICE: Final = {
-    loop: f'it ran under {loop}: add loop="{other}" to its decorator, and use no {loop} in it'
-    for loop, other in (("trio", "asyncio"), ("asyncio", "trio"))
-}
 
 
 def failure_of(
@@ -51,7 +48,8 @@ def failure_of(
         texts = [_own_message(each) or describe(each) for each in errors[:_ERRORS_SHOWN]]
     failed = Failed(
         keep_tail("; ".join(texts), ERROR_BYTES_MAX),
-        final=isinstance(first, Veto) or all(isinstance(each, GiveUp) for each in errors),
+        final=isinstance(first, Veto | WrongLoop)
+        or all(isinstance(each, GiveUp) for each in errors),
         retry_in_ms=retry_delay_ms(error),
         did_not_run=isinstance(first, NotRun),
         quoted=first.response if isinstance(first, Refused) else "",
@@ -65,16 +63,6 @@ def failure_of(
             hold_handler_ms=_rounded_up(first.hold_handler_ms),
         )
     return failed
-
-
-def with_loop_advice(failed: Failed, advice: str) -> Failed:
-    """Give up on code that ran on the wrong event loop. A retry would repeat its side effects."""
-    # The messages of these two may quote another program's error about its own loop.
-    if failed.cause is None or isinstance(failed.cause, TryAgain | Veto):
-        return failed
-    if not is_wrong_loop(failed.cause):
-        return failed
-    return replace(failed, error=f"{failed.error}; {advice}", final=True)
 
 
 def _rounded_up(delay_ms: float | None) -> int | None:

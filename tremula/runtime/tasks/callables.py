@@ -52,10 +52,6 @@ def errors_in(error: BaseException | None) -> Iterator[BaseException]:
         yield error
 
 
-def is_wrong_loop(error: BaseException) -> bool:
-    return wrong_loop_behind(error) is not None
-
-
 def validate_callable(function: object) -> str | None:
     """Return why calling `function` can never run its code, or None."""
     called = _call_target(function)
