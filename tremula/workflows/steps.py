@@ -7,22 +7,29 @@ until the retry.
 If `start` returns without recording anything, the attempt does not count, and runs again. That
 happens when the step's transaction has conflicted, or when the process is *tainted*: sync code was
 interrupted in it, and may have left shared connections broken.
+
+A sync step first waits for its turn at the processor (runtimes/turns.py). It has not started then.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from math import inf
 from typing import Any, Final, NamedTuple
 
 from tremula.effects import Effect
 from tremula.jobs.backoff import Backoff, Retries
+from tremula.jobs.definition import definition_of
 from tremula.jobs.options import parse_job_options
 from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
+from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.exceptions import GiveUp, Retry, Stopped, retry_delay_ms
 from tremula.runtime.calls import results
 from tremula.runtime.calls.current_step import CURRENT_STEP
+from tremula.runtime.calls.outcomes import POLICY_PREFIX
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import NotRun, is_async
 from tremula.runtime.tasks.span_relay import start_span
@@ -46,6 +53,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _CONFLICT_DELAYS_S: Final = (0, 0.01, 0.03, 0.1, 0.3)
 _RETRY_OPTIONS: Final = ("max_attempts", "backoff", "timeout")
 _STALE_FAILURES_MAX: Final = 16  # so that a step that always fails ends, however busy its keys are
+_TURN_CHECK_S: Final = 0.25  # how often a step that waits for its turn checks for a cancellation
 
 
 class RetryPolicy(NamedTuple):
@@ -101,19 +109,61 @@ class StepCall(JournaledCall):
         self._context = context
         self._conflicts = 0
         self._stale_failures = 0
+        self._has_missed_turn = False
 
     @property
     def needs_other_process(self) -> bool:
-        """Whether the step must not start here, because the process is tainted.
+        """Whether the step must not start here, because the process is tainted or too busy.
 
         An async step with retries may still start, unless its own run has caused the taint.
         """
+        if self._has_missed_turn:
+            return True
         if not self.attempt.is_process_tainted:
             return False
         may_stay = is_async(self._function) and self._policy.max_attempts > 1
         return self.attempt.was_interrupted or not may_stay
 
     async def start(self) -> None:
+        running = RunningStep(self._function, self._policy.timeout_ms)
+        try:
+            if not (self.attempt.runtime.is_simulated or is_async(self._function)):
+                running.turn.request(self._function)
+            granted = running.turn.granted
+            if granted is None or await self._wait_for_turn(running, granted):
+                await self._start_in_turn(running)
+        finally:
+            running.turn.end()
+
+    async def _wait_for_turn(self, running: RunningStep, granted: Future[None]) -> bool:
+        """Return whether the step may still start. If not, the scheduler decides again."""
+        attempt = self.attempt
+        runtime = attempt.runtime
+        # Waiting must not use up the attempt's own timeout. The next attempt gets a new one.
+        leave_at = attempt.started_at + _attempt_timeout_s(self._context) / 4
+        leave_at = max(leave_at, runtime.now() + _TURN_CHECK_S)
+
+        def time_left_s() -> float:
+            self._check_cancellation(self)
+            if running.should_stop or not running.turn.is_queued:
+                return 0
+            return min(leave_at - runtime.now(), _TURN_CHECK_S)
+
+        unrecorded = self.running
+        self.running = running  # so that the scheduler can stop it
+        try:
+            await runtime.wait_for(granted, time_left_s)
+        finally:
+            self.running = unrecorded
+        attempt.check()
+        if running.should_stop:
+            running.turn.end()
+            await self.record_cancellation()
+            return False
+        self._has_missed_turn = running.turn.is_queued
+        return not (self._has_missed_turn or attempt.left_steps.are_running)
+
+    async def _start_in_turn(self, running: RunningStep) -> None:
         if self._policy.max_attempts == 1:
             # Ask not to be killed before checking for a taint. A supervisor taints a process before
             # it kills it, so either it sees this report or we see the taint.
@@ -128,7 +178,7 @@ class StepCall(JournaledCall):
             return
         number = 1 if entry is None else entry.attempts + 1
         if self.attempt.traceparent is None:
-            await self._run_attempt(number, None)
+            await self._run_attempt(running, number, None)
             return
         attributes = {"tremula.job.id": self.attempt.job_id, "tremula.attempt": number}
         label = f"step {self.name.partition('#')[0]}"
@@ -137,15 +187,16 @@ class StepCall(JournaledCall):
         )
         try:
             with span.as_current():
-                await self._run_attempt(number, span.traceparent)
+                await self._run_attempt(running, number, span.traceparent)
         finally:
             entry = self.entry
             span.end(None if entry is not None and entry.state == COMPLETED else "error")
 
-    async def _run_attempt(self, number: int, traceparent: str | None) -> None:
+    async def _run_attempt(
+        self, running: RunningStep, number: int, traceparent: str | None
+    ) -> None:
         """Call the function once, and record the outcome unless this attempt does not count."""
         retry_ms = self._policy.retry_delay_ms(number)
-        running = RunningStep(self._function, self._policy.timeout_ms)
         transaction = StepTransaction(
             self._context, self.attempt.runtime, running, is_interruptible=self._is_interruptible()
         )
@@ -359,6 +410,16 @@ class StepCall(JournaledCall):
             return None
         data = zoned_json.loads(entry.result)
         return self.decode(f'the result of "{self.name}"', data, self._result_type)
+
+
+def _attempt_timeout_s(context: Any) -> float:
+    """Return the time limit of the run's job: its own, or else that of its function."""
+    given = (context.delivery.event.headers or {}).get(f"{POLICY_PREFIX}timeout_ms", "")
+    if given.isdecimal():
+        return int(given) / 1000
+    definition = definition_of(context.usage.function) if isinstance(context, HookContext) else None
+    timeout_ms = None if definition is None else definition.policy.timeout_ms
+    return inf if timeout_ms is None else timeout_ms / 1000
 
 
 def _describe(error: BaseException) -> str:

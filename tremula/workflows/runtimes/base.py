@@ -14,9 +14,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from enum import Enum, auto
+from functools import partial
+from math import inf
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from tremula.workflows.runtimes.step_thread import StepThread
+from tremula.workflows.runtimes.turns import Turn
 
 T = TypeVar("T")
 Request = Callable[[str, list[Any]], Any]
@@ -39,6 +42,7 @@ class RunningStep:
         self.timeout_s = None if timeout_ms is None else timeout_ms / 1000
         self.should_stop = False
         self.cancel: Callable[[], object] | None = None  # while an async function runs
+        self.turn = Turn()  # of a sync function
         self.thread: StepThread | None = None
         self.is_cooperative = False  # it checks `current_step().cancelled`
 
@@ -53,9 +57,9 @@ class RunningStep:
             self.cancel()
         self.should_stop = True
 
-    def start_in_thread(self) -> Future[Any]:
-        self.thread = StepThread(self.function)
-        return self.thread.ended
+    def time_left_s(self) -> float:
+        """Return how much of its timeout the sync function has left."""
+        return inf if self.timeout_s is None else self.timeout_s - self.turn.counted_s
 
     def error_for_early_end(self) -> Exception:
         """Return the error of an attempt that was stopped or has timed out."""
@@ -77,6 +81,8 @@ class Runtime(ABC):
 
     cancelled_errors: tuple[type[BaseException], ...] = ()
     """The exceptions that a cancelled task raises."""
+    is_simulated = False
+    """Whether its time is virtual. Sync steps then run one after another, and need no turns."""
 
     def __init__(self, request: Request) -> None:
         self._request = request
@@ -95,6 +101,18 @@ class Runtime(ABC):
     @abstractmethod
     async def run_step(self, step: RunningStep) -> Any:
         """Call a step's function, and return its result."""
+
+    @abstractmethod
+    async def wait_for(self, future: Future[Any], time_left_s: Callable[[], float]) -> None:
+        """Wait for a future that is running, or until no time is left. That time may grow."""
+
+    async def run_in_thread(self, step: RunningStep) -> Callable[[], Any]:
+        """Call a sync step under its timeout. Return a function that repeats its outcome."""
+        step.thread = StepThread(partial(step.turn.run, step.function))
+        await self.wait_for(step.thread.ended, step.time_left_s)
+        if not step.thread.ended.done():
+            raise step.error_for_early_end()
+        return step.thread.ended.result
 
     @abstractmethod
     def start_helper(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:

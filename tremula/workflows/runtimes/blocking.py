@@ -13,7 +13,7 @@ import inspect
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from concurrent.futures import wait
+from concurrent.futures import Future, wait
 from contextvars import ContextVar
 from functools import partial
 from queue import SimpleQueue
@@ -53,26 +53,28 @@ class BlockingRuntime(Runtime):
     def start_helper(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         start_thread(lambda: finish(work()), name="tremula-helper")
 
+    async def wait_for(self, future: Future[Any], time_left_s: Callable[[], float]) -> None:
+        while not future.done() and (left_s := time_left_s()) > 0:
+            wait([future], min(_STOP_POLL_S, left_s))  # a thread gets `Stopped` only between waits
+
     async def join(self, thread: StepThread, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
         try:
-            while not thread.ended.done() and time.monotonic() < deadline:
-                # A thread gets `Stopped` only between waits.
-                wait([thread.ended], min(_STOP_POLL_S, deadline - time.monotonic()))
-        except Stopped:  # the job keeps its lease until its step has ended too
-            thread.stop()
-            wait([thread.ended])
+            await self.wait_for(thread.ended, lambda: deadline - time.monotonic())
+        except Stopped:
+            _stop_and_join(thread)
             raise
 
     async def run_step(self, step: RunningStep) -> Any:
         """Call a step's function: in this thread, or in another one if it has a timeout."""
-        function = step.function
+        function: Callable[[], Any] = partial(step.turn.run, step.function)
         if step.timeout_s is not None:
-            step.thread = StepThread(function)
-            await self.join(step.thread, step.timeout_s)
-            if not step.thread.ended.done():
-                raise step.error_for_early_end()
-            function = step.thread.ended.result
+            try:
+                function = await self.run_in_thread(step)
+            except Stopped:
+                if step.thread is not None:
+                    _stop_and_join(step.thread)
+                raise
         result = call_blocking(lambda _: function(), None)
         if inspect.iscoroutine(result):
             result.close()
@@ -81,9 +83,16 @@ class BlockingRuntime(Runtime):
         return result
 
 
+def _stop_and_join(thread: StepThread) -> None:
+    """Pass `Stopped` on to a step. The job keeps its lease until that has ended too."""
+    thread.stop()
+    wait([thread.ended])
+
+
 class _TurnTakingRuntime(BlockingRuntime):
     """Sends requests and sleeps in the loop. Its time passes only while it sleeps."""
 
+    is_simulated = True
     _slept_s = 0.0
 
     def now(self) -> float:

@@ -15,9 +15,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
+from math import inf
 from typing import Any, Final, TypeVar
 
 from tremula.private_names import of_asyncio as introspection
@@ -51,6 +53,7 @@ class AsyncioRuntime(LoopRuntime):
     def __init__(self, request: Request) -> None:
         super().__init__(request)
         self._loop = asyncio.get_running_loop()
+        self.is_simulated = hasattr(self._loop, "is_simulated")
         self._supervisor = self.current_task()
         self._shielded: dict[asyncio.Task[Any], None] = {}
         # The tasks whose cancellation `shield` has held back, with their count of cancellations.
@@ -81,6 +84,14 @@ class AsyncioRuntime(LoopRuntime):
             await event.wait()
         finally:
             timer.cancel()
+
+    async def wait_for(self, future: Future[Any], time_left_s: Callable[[], float]) -> None:
+        wrapped = asyncio.wrap_future(future)
+        try:
+            while not future.done() and (left_s := time_left_s()) > 0:
+                await asyncio.wait([wrapped], timeout=None if left_s == inf else left_s)
+        finally:
+            wrapped.cancel()  # or asyncio would log that its exception was never retrieved
 
     async def supervise(
         self, main: Callable[[], Coroutine[Any, Any, None]], supervisor: Awaitable[None]
@@ -179,14 +190,18 @@ class AsyncioRuntime(LoopRuntime):
         task = self.current_task()
         cancellations = task.cancelling()
         token = _FUNCTION_OF.set(None)
+        is_sync = not is_async(step.function)
+        needs_thread = is_sync and not self.is_simulated
         try:
-            async with asyncio.timeout(step.timeout_s) as timeout:
-                if is_async(step.function):
-                    returned = step.function()
-                elif hasattr(self._loop, "is_simulated"):  # its executor needs no real thread
+            async with asyncio.timeout(None if needs_thread else step.timeout_s) as timeout:
+                if needs_thread:
+                    returned = (await self.run_in_thread(step))()
+                    if step.timeout_s is not None:  # for an awaitable that it has returned
+                        timeout.reschedule(self.now() + step.time_left_s())
+                elif is_sync:  # a simulated loop's executor needs no real thread
                     returned = await asyncio.to_thread(step.function)
                 else:
-                    returned = await asyncio.wrap_future(step.start_in_thread())
+                    returned = step.function()
                 step.cancel = partial(_expire, timeout)
                 if step.should_stop:
                     step.cancel()

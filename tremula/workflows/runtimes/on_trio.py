@@ -16,6 +16,8 @@ needs three things here:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import suppress
 from math import inf, isfinite
 from typing import Any, Final, TypeVar
 
@@ -23,7 +25,7 @@ import trio
 from trio.lowlevel import Task
 
 from tremula.private_names import of_trio
-from tremula.runtime.tasks.callables import await_future, is_async, resolve
+from tremula.runtime.tasks.callables import is_async, resolve
 from tremula.workflows.runtimes.base import LoopEvent, LoopRuntime, LoopTimer, Request, RunningStep
 from tremula.workflows.runtimes.trio_task_order import TaskOrder
 
@@ -72,7 +74,7 @@ class TrioRuntime(LoopRuntime):
             trio.CancelScope, float
         ] = {}  # of the function's scopes, as last seen
         self._clock = trio.lowlevel.current_clock()
-        self._is_simulated = hasattr(self._clock, "autojump_threshold")
+        self.is_simulated = hasattr(self._clock, "autojump_threshold")
 
     def now(self) -> float:
         return self._clock.current_time()
@@ -98,6 +100,19 @@ class TrioRuntime(LoopRuntime):
     async def wait(self, event: LoopEvent, timeout_s: float) -> None:
         with trio.move_on_after(max(0, timeout_s)):
             await event.wait()
+
+    async def wait_for(self, future: Future[Any], time_left_s: Callable[[], float]) -> None:
+        done = trio.Event()
+        token = trio.lowlevel.current_trio_token()
+
+        def wake(_: Future[Any]) -> None:
+            with suppress(trio.RunFinishedError):
+                token.run_sync_soon(done.set)
+
+        future.add_done_callback(wake)
+        await self.wait(done, time_left_s())
+        while not future.done() and (left_s := time_left_s()) > 0:
+            await self.wait(done, left_s)
 
     async def supervise(
         self, main: Callable[[], Coroutine[Any, Any, None]], supervisor: Awaitable[None]
@@ -158,12 +173,11 @@ class TrioRuntime(LoopRuntime):
 
     async def run_step(self, step: RunningStep) -> Any:
         """A sync function gets a thread, except on the virtual time of a simulation."""
-        deadline = inf if step.timeout_s is None else self.now() + step.timeout_s
-        with trio.CancelScope(deadline=deadline) as scope:
-            if self._is_simulated or is_async(step.function):
-                returned = step.function()
-            else:
-                returned = await await_future(step.start_in_thread())
+        function = step.function
+        if not (self.is_simulated or is_async(function)):
+            function = await self.run_in_thread(step)
+        with trio.CancelScope(deadline=self.now() + step.time_left_s()) as scope:
+            returned = function()
             step.cancel = scope.cancel
             if step.should_stop:
                 scope.cancel()

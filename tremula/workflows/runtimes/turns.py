@@ -1,0 +1,165 @@
+"""Let the sync steps of this process take turns at the processor, by the rules of turn_queue.py.
+
+A thread samples the running steps while there are several. A step that is alone needs none.
+"""
+
+import _thread
+import os
+import sys
+import threading
+from collections.abc import Callable, Hashable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, Final
+
+from tremula.clocks import while_awake
+from tremula.runtime.processes.resources import core_count
+from tremula.runtime.processes.thread_meter import ThreadMeter, meter_for_this_thread
+from tremula.runtime.tasks.callables import running_future
+from tremula.workflows.runtimes.turn_queue import Activity, Round, StepLoad, TurnQueue
+
+_ROUND_S: Final = 0.01
+_QUIET_S: Final = 0.1  # between two rounds while all steps are blocked
+_LINGER_ROUNDS: Final = 10  # without work, after which the thread exits
+_CORES: Final = core_count()  # now, because reading files beside busy threads is slow
+
+
+class Turn(StepLoad):
+    """The claim of one attempt of a sync step to the processor, and the clock of its timeout."""
+
+    def __init__(self) -> None:
+        """Without `request`, it takes no part in the turns."""
+        super().__init__()
+        self.granted: Future[None] | None = None  # only if it has had to wait
+        self.meter: ThreadMeter | None = None
+        self.function_id: Hashable = None
+        self._began_at: float | None = None
+
+    def request(self, function: Callable[..., Any]) -> None:
+        """Join the function's queue. The caller must call `end`, whatever happens. Hot path."""
+        while isinstance(function, partial):
+            function = function.func
+        # Lambdas share their name, and decorated functions their code.
+        name = getattr(function, "__qualname__", type(function).__qualname__)
+        self.function_id = name, id(getattr(function, "__code__", None))
+        _TURNS.add(self)
+
+    def run[T](self, function: Callable[[], T]) -> T:
+        """Call the step's function in this thread. Hot path."""
+        self._began_at = while_awake()
+        try:
+            if self.function_id is not None:
+                self.meter = meter_for_this_thread()
+            return function()
+        finally:
+            self.end()
+
+    def end(self) -> None:
+        """Make way for the next step. It is safe to repeat this."""
+        if self.function_id is not None:
+            _TURNS.remove(self)
+            self.function_id = None
+
+    @property
+    def is_queued(self) -> bool:
+        return self.activity is Activity.QUEUED
+
+    @property
+    def counted_s(self) -> float:
+        """The time since its function began, without what it has lost to other steps."""
+        if self._began_at is None:
+            return 0.0
+        now = while_awake()
+        since_sample_s = 0.0 if self.meter is None else now - self.meter.sampled_at
+        return now - self._began_at - self.lost_s(since_sample_s)
+
+
+class _Turns:
+    """The queues of this process, which all of its threads and event loops share."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._lock = threading.Lock()
+        self._queues: dict[Hashable, TurnQueue[Turn]] = {}
+        self._has_sampler = False
+        self._has_queued = threading.Event()
+
+    def add(self, turn: Turn) -> None:
+        with self._lock:
+            queue = self._queues.get(turn.function_id)
+            if queue is None:
+                queue = self._queues[turn.function_id] = TurnQueue()
+            queue.queued[turn] = None
+            _admit(queue)
+            if turn.is_queued:
+                turn.granted = running_future()
+                self._has_queued.set()
+            if not self._has_sampler and self._has_several():
+                # Unlike `threading`, this does not wait for the thread, and so keeps the GIL.
+                _thread.start_new_thread(self._sample_while_needed, ())
+                self._has_sampler = True
+
+    def remove(self, turn: Turn) -> None:
+        with self._lock:
+            if queue := self._queues.get(turn.function_id):
+                queue.remove(turn)
+                _admit(queue)
+                if not queue.running:
+                    del self._queues[turn.function_id]
+
+    def _has_several(self) -> bool:
+        queues = self._queues.values()
+        return len(queues) > 1 or any(len(each.running) > 1 for each in queues)
+
+    def _sample_while_needed(self) -> None:
+        never = threading.Event()  # tests replace `time.sleep`
+        idle_rounds = 0
+        while True:
+            began_at = while_awake()
+            never.wait(max(_ROUND_S, 2 * sys.getswitchinterval()))
+            with self._lock:
+                idle_rounds = 0 if self._has_several() else idle_rounds + 1
+                is_active = self._sample(max(while_awake() - began_at, _ROUND_S))
+                if idle_rounds >= _LINGER_ROUNDS:
+                    self._has_sampler = False
+                    return
+                self._has_queued.clear()
+            if not is_active and not idle_rounds:
+                self._has_queued.wait(_QUIET_S)
+
+    def _sample(self, elapsed_s: float) -> bool:
+        """Do one round. Return False if all steps are blocked, and none is queued."""
+        queues = self._queues.values()
+        running = [turn for queue in queues for turn in queue.running]
+        young_since = while_awake() - _ROUND_S
+        samples = {
+            turn: turn.meter.sample()
+            for turn in running
+            if turn.meter is not None and turn.meter.sampled_at <= young_since
+        }
+        used_s = sum(each.used_s for each in samples.values())
+        process = Round(
+            computing=sum(each.activity is Activity.COMPUTING for each in running),
+            weight=min((_ROUND_S + used_s) / elapsed_s, 1),
+        )
+        for turn, sample in samples.items():
+            self._queues[turn.function_id].add_sample(turn, sample, process)
+        demand = sum(each.demand for each in running if each.activity is Activity.COMPUTING)
+        for queue in queues:
+            queue.resize(demand, _CORES)
+            _admit(queue)
+        blocked = sum(each.is_blocked for each in samples.values())
+        return blocked < len(running) or any(each.queued for each in queues)
+
+
+def _admit(queue: TurnQueue[Turn]) -> None:
+    for turn in queue.admit(while_awake()):
+        if turn.granted is not None:
+            turn.granted.set_result(None)
+
+
+_TURNS: Final = _Turns()
+if hasattr(os, "register_at_fork"):  # a child has none of the threads
+    os.register_at_fork(after_in_child=_TURNS.reset)
