@@ -10,8 +10,7 @@ from dataclasses import replace
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.python_settings import PythonSettings
 from hooks.limits import HookLimits
-from tremula.client.api.jobs.work.async_slots import OPTION, is_explicit
-from tremula.runtime.project import setting
+from tremula.client.api.jobs.work.async_slots import is_explicit, project_limit
 
 
 def with_async_limits(
@@ -25,9 +24,9 @@ def with_async_limits(
     The setting's default yields to a handler's own `concurrency`, and to the node's
     `attempts_in_flight_max`. Raises ValueError for an invalid variable.
     """
-    value = setting(OPTION, environment) if async_functions else None
-    if value is None:
+    if not async_functions:
         return tuple(handlers)
+    limit = project_limit(environment)
 
     def limited(handler: HandlerDefinition) -> HandlerDefinition:
         code = handler.settings
@@ -35,10 +34,10 @@ def with_async_limits(
         if handler.gets_events or not is_async:
             return handler
         if is_explicit(environment):
-            return replace(handler, async_concurrency=int(value))
+            return replace(handler, async_concurrency=limit)
         if handler.has_own_concurrency:
             return handler
-        return replace(handler, async_concurrency=min(int(value), limits.attempts_in_flight_max))
+        return replace(handler, async_concurrency=min(limit, limits.attempts_in_flight_max))
 
     return tuple(map(limited, handlers))
 

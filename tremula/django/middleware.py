@@ -80,6 +80,15 @@ def check_connections(context: HookContext) -> Iterator[None]:
             yield
 
 
+def close_connections() -> None:
+    """Close those of a thread that may never run again, as after a step."""
+    for connection in used_connections():
+        if connection.in_atomic_block:  # once closed there, it never reconnects
+            del db.connections[connection.alias]
+        with suppress(db.Error):
+            connection.close()
+
+
 @contextmanager
 def _after_checks() -> Iterator[None]:
     _request_checks()

@@ -15,6 +15,7 @@ from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.worker_hooks import find_hooks
 
 HOOK_CONCURRENCY: Final = 4  # by default, because each running hook may hold a database connection
+HOOK_CONNECTIONS: Final = 32  # which a project with many hooks divides among them
 
 
 def imported_hooks() -> dict[str, list[Handler]]:
@@ -31,7 +32,8 @@ def imported_hooks() -> dict[str, list[Handler]]:
         and (module in MARKS_BY_MODULE or is_user_file(vars(module).get("__file__")))
     ]
     hooks = find_hooks(own)
+    concurrency = max(1, min(HOOK_CONCURRENCY, HOOK_CONNECTIONS // (len(hooks) or 1)))
     for hook in chain.from_iterable(hooks.values()):
         if isinstance(hook.declaration, dict) and hook.declaration.get("order_by") != "handler":
-            hook.declaration.setdefault("concurrency", HOOK_CONCURRENCY)
+            hook.declaration.setdefault("concurrency", concurrency)
     return hooks

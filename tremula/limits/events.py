@@ -99,6 +99,7 @@ WAITING_MAX: Final = 10_000  # events per group waiting for redelivery, before r
 HELD_MAX: Final = 10_000  # events held behind others of their key, before reading stops
 FETCH_EVENTS_MAX: Final = 1_000  # leased by one fetch
 ASYNC_CONCURRENCY_MAX: Final = 1_000  # async jobs of one queue in a worker or a node
+ASYNC_CONCURRENCY_WITH_ORM: Final = 16  # default with Django's ORM; PostgreSQL has 100 connections
 FETCH_SCAN_EVENTS_MAX: Final = 10_000  # scanned by one fetch, whether or not they match
 FETCH_SCAN_BYTES_MAX: Final = 4 * 1024 * 1024  # of the scanned batches, after the first
 SETTLE_ITEMS_MAX: Final = 1_000  # verdicts in one request: as many as one fetch leases

@@ -4,6 +4,7 @@ Each process reads them from its environment. A node copies them there from `[ho
 """
 
 import os
+import sys
 from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal, NamedTuple, get_args
 
@@ -39,6 +40,8 @@ SETTINGS: Final = {
     "defaults": Setting("TREMULA_DEFAULTS", ("0.9",)),
     "runtime": Setting("TREMULA_RUNTIME", ("declared",)),
 }
+
+HAS_DATABASE: Final = "has_database"
 
 BY_FUNCTION: Final = "declared by the function"
 BY_PROJECT: Final = "declared by the project"
@@ -97,9 +100,23 @@ def keep(environment: Mapping[str, str]) -> ProjectKeep:
 
 
 def current_variables() -> dict[str, str]:
-    """Return this process's variables for SETTINGS, which the user's modules may have set."""
+    """Return this process's variables for SETTINGS, which the user's modules may have set.
+
+    They include HAS_DATABASE if those modules have set up Django with a database.
+    """
     names = (each.variable for each in SETTINGS.values())
-    return {name: os.environ[name] for name in names if name in os.environ}
+    variables = {name: os.environ[name] for name in names if name in os.environ}
+    if _has_django_database():
+        variables[HAS_DATABASE] = "true"
+    return variables
+
+
+def _has_django_database() -> bool:
+    if "django.apps" not in sys.modules or not sys.modules["django.apps"].apps.ready:
+        return False
+    databases = sys.modules["django.conf"].settings.DATABASES
+    engines = {each.get("ENGINE") for each in databases.values()}
+    return bool(engines - {None, "django.db.backends.dummy"})
 
 
 def to_variables(hooks: Mapping[str, object]) -> dict[str, str]:

@@ -5,19 +5,19 @@ import pytest
 from hooks.configuration.handlers import parse_handler
 from hooks.jobs.async_limits import attempts_max, with_async_limits
 from hooks.limits import HookLimits
+from tremula.runtime.project import HAS_DATABASE
 
-DEFAULTS = {"TREMULA_DEFAULTS": "0.9"}
 EXPLICIT = {"TREMULA_ASYNC_CONCURRENCY": "500"}
 
 
 @pytest.mark.parametrize(
     ("keys", "environment", "node_max", "expected"),
     [
-        ({}, {}, 128, (None, 64)),
-        ({}, DEFAULTS, 128, (100, 100)),
-        ({}, DEFAULTS, 10, (10, 10)),
+        ({}, {HAS_DATABASE: "true"}, 128, (16, 16)),
+        ({}, {}, 128, (100, 100)),
+        ({}, {}, 10, (10, 10)),
         ({}, EXPLICIT, 128, (500, 500)),
-        ({"concurrency": 64}, DEFAULTS, 128, (None, 64)),
+        ({"concurrency": 64}, {}, 128, (None, 64)),
         ({"concurrency": 64}, EXPLICIT, 128, (500, 64)),
         ({"handler_id": "sync"}, EXPLICIT, 128, (None, 64)),
         ({"pattern": "a", "execution_mode": "job"}, EXPLICIT, 128, (None, 64)),

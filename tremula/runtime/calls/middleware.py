@@ -51,6 +51,12 @@ def django_middleware() -> tuple[Wrapper, ...]:
     return _load_django_middleware() if "django.db" in sys.modules else ()
 
 
+def close_django_connections() -> None:
+    """Close the database connections that this thread has opened through Django. Hot path."""
+    if django_middleware():
+        sys.modules["tremula.django.middleware"].close_connections()
+
+
 @cache
 def _load_django_middleware() -> tuple[Wrapper, ...]:
     if import_module("django").VERSION < (4, 1):  # it has no health checks

@@ -13,6 +13,7 @@ import outcome
 from tremula.lazy_imports import trio
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.logs import CURRENT
+from tremula.runtime.calls.middleware import close_django_connections
 from tremula.runtime.tasks.interruption import Interruption
 from tremula.workflows.runtimes.supervision import SupervisedChannel
 
@@ -25,7 +26,13 @@ class StepThread:
     def __init__(self, function: Callable[[], Any]) -> None:
         self._interruption = Interruption(Stopped)
         self._context = CURRENT.get()
-        self.ended = start_thread(partial(self._interruption.run, function))
+        self.ended = start_thread(partial(self._run, function))
+
+    def _run(self, function: Callable[[], Any]) -> Any:
+        try:
+            return self._interruption.run(function)
+        finally:
+            close_django_connections()  # an idle thread would keep them, even after it has exited
 
     def stop(self) -> None:
         """Raise `Stopped` in the function, once, as soon as it executes Python code."""

@@ -6,18 +6,20 @@ from tremula.client.api.jobs.options import DefaultConcurrency
 from tremula.client.api.jobs.work.async_slots import AsyncLimit, AsyncSlots, async_concurrency
 from tremula.groups.lease import LeasedJobs
 from tremula.jobs.definition import Policy
+from tremula.runtime.project import HAS_DATABASE
 
-DEFAULTS = {"TREMULA_DEFAULTS": "0.9"}
+WITH_ORM = {HAS_DATABASE: "true"}
 EXPLICIT = {"TREMULA_ASYNC_CONCURRENCY": "7"}
 
 
 @pytest.mark.parametrize(
     ("concurrency", "environment", "expected"),
     [
-        (DefaultConcurrency(2), {}, None),
-        (DefaultConcurrency(2), DEFAULTS, 100),
-        (2, DEFAULTS, None),
-        (2, DEFAULTS | EXPLICIT, 7),
+        (DefaultConcurrency(2), {}, 100),
+        (DefaultConcurrency(2), WITH_ORM, 16),
+        (2, {}, None),
+        (50, WITH_ORM, None),
+        (2, WITH_ORM | EXPLICIT, 7),
         (20, EXPLICIT, 7),
     ],
 )
@@ -26,6 +28,24 @@ def test_the_explicit_limit_wins(
 ) -> None:
     """If both are explicit, each kind of job has its own."""
     assert async_concurrency(concurrency, environment) == expected
+
+
+@pytest.mark.parametrize(("environment", "expected"), [({}, [15, 1, 0]), (EXPLICIT, [6, 6, 6])])
+def test_queues_share_the_default_for_the_orm(
+    environment: dict[str, str], expected: list[int]
+) -> None:
+    """Each keeps its own slot, so that none starves. An explicit limit is for each queue."""
+    jobs_max = async_concurrency(DefaultConcurrency(1), WITH_ORM | environment)
+    assert jobs_max is not None
+    queues: list[AsyncSlots] = []
+    for _ in expected:
+        slots = AsyncSlots(1, queues)
+        queues.append(slots)
+        slots.set_limit(AsyncLimit(jobs_max, {None: True}))
+        for number in range(jobs_max - 1):
+            if number <= slots.extra_jobs:
+                slots.start(number, keeps_slot=False)
+    assert [each.extra_jobs for each in queues] == expected
 
 
 def slots_with(started: int, **is_async: bool) -> AsyncSlots:

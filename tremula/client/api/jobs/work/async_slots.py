@@ -7,20 +7,28 @@ start in the queue's order, and a backlog of sync jobs stays available to other 
 That allows one job per slot in each round trip. A worker with only async functions claims further
 ahead: by one job for each that has given its slot back, until a job keeps one.
 
+With Django's ORM, each of these jobs may hold a database connection. The default limit is then
+lower, and the queues of a worker share it: once it is used up, an async job keeps its slot.
+
 This module does no I/O.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from typing import Final, NamedTuple
 
 from tremula.client.api.jobs.options import DefaultConcurrency
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes
-from tremula.runtime.project import SETTINGS, setting
+from tremula.limits.events import ASYNC_CONCURRENCY_WITH_ORM
+from tremula.runtime.project import HAS_DATABASE, SETTINGS, setting
 
 OPTION: Final = "async_concurrency"
+
+
+class SharedConcurrency(int):
+    """A limit on async jobs that also applies to all queues of a worker together."""
 
 
 class AsyncLimit(NamedTuple):
@@ -35,21 +43,31 @@ def is_explicit(environment: Mapping[str, str]) -> bool:
     return bool(environment.get(SETTINGS[OPTION].variable))
 
 
+def project_limit(environment: Mapping[str, str]) -> int:
+    """Return `async_concurrency`, or its default for this project. Raises ValueError."""
+    if HAS_DATABASE in environment and not is_explicit(environment):
+        return SharedConcurrency(ASYNC_CONCURRENCY_WITH_ORM)
+    value = setting(OPTION, environment)
+    assert value is not None, "it has a default"
+    return int(value)
+
+
 def async_concurrency(concurrency: int, environment: Mapping[str, str]) -> int | None:
     """Return a worker's limit for async jobs, or None if its `concurrency` applies to them too.
 
     A `concurrency` that the user has chosen wins over the default of `async_concurrency`.
     """
-    value = setting(OPTION, environment)
+    limit = project_limit(environment)
     applies = isinstance(concurrency, DefaultConcurrency) or is_explicit(environment)
-    return int(value) if value is not None and applies else None
+    return limit if applies else None
 
 
 class AsyncSlots:
     """Counts the running async jobs of a worker with this many slots."""
 
-    def __init__(self, slots: int) -> None:
+    def __init__(self, slots: int, of_all_queues: Collection[AsyncSlots] = ()) -> None:
         self.jobs_max: int | None = None
+        self._of_all_queues = of_all_queues
         self._slots = slots
         self._is_async: Routes[bool] = Routes(())
         self._has_only_async = False
@@ -109,6 +127,8 @@ class AsyncSlots:
 
     def start(self, attempt: Hashable, *, keeps_slot: bool) -> None:
         """Count an async job."""
+        if isinstance(self.jobs_max, SharedConcurrency):
+            keeps_slot |= sum(each._slotless for each in self._of_all_queues) >= self.jobs_max
         self._running[attempt] = keeps_slot
         if keeps_slot:
             self.stop_claiming_ahead()

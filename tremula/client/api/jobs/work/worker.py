@@ -61,6 +61,8 @@ BUSY_KEY_DELAY_MS: Final = 1_000
 _RESTART_CAUSES: Final = {STOPPED: "its worker stops or reloads", LOST: "its lease is ending"}
 STUCK_SLOTS_MAX: Final = 64
 """The limit on stuck threads that a worker replaces. Each may leak memory and connections."""
+_SLOTS_OF_QUEUES: Final = trio.lowlevel.RunVar[set[AsyncSlots]]("slots_of_queues")
+"""Those of the running workers on this event loop."""
 
 
 class Work:
@@ -81,7 +83,9 @@ class Work:
         self._jobs = jobs
         self._executor = executor
         self._concurrency = jobs.concurrency
-        self._async = AsyncSlots(jobs.concurrency)
+        self._all_slots = _SLOTS_OF_QUEUES.get(set())
+        _SLOTS_OF_QUEUES.set(self._all_slots)
+        self._async = AsyncSlots(jobs.concurrency, self._all_slots)
         self._attempts: dict[ClaimedAttempt, None] = {}
         self._stuck: dict[ClaimedAttempt, None] = {}
         self._waiting: dict[ClaimedAttempt, trio.CancelScope] = {}  # claimed, but not started yet
@@ -114,6 +118,7 @@ class Work:
         self, stop: trio.Event, tasks: Iterable[Callable[[], Awaitable[None]]] = ()
     ) -> None:
         """Work, and run `tasks`, until `stop` is set and the last job is settled or released."""
+        self._all_slots.add(self._async)
         try:
             async with self._jobs, trio.open_nursery() as self._nursery:
                 for task in (self._watch, *tasks):
@@ -134,6 +139,7 @@ class Work:
             raise unwrap_single(group) from None
         finally:
             self._attempts.clear()
+            self._all_slots.discard(self._async)
 
     # --- starting ---
 
