@@ -33,6 +33,7 @@ from tremula.runtime.calls.outcomes import POLICY_PREFIX
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import NotRun, is_async
 from tremula.runtime.tasks.span_relay import start_span
+from tremula.runtime.tasks.wrong_loop import WrongLoop
 from tremula.values import read_sets, zoned_json
 from tremula.values.encoding import shorten
 from tremula.values.hazards import HazardError, refusal_behind
@@ -212,7 +213,8 @@ class StepCall(JournaledCall):
             start = await output.flush()
         except (Exception, SystemExit) as error:
             transaction.close([])
-            if refusal := refusal_behind(error):
+            refusal = error if isinstance(error, WrongLoop) else refusal_behind(error)
+            if refusal is not None:
                 if not await self._were_stale(transaction.reads):
                     await self._end_run(refusal)
                 return
@@ -254,7 +256,7 @@ class StepCall(JournaledCall):
                 return
             await self._record(error=f"effects refused: {error.message()}", retry_ms=retry_ms)
 
-    async def _end_run(self, refusal: HazardError) -> None:
+    async def _end_run(self, refusal: HazardError | WrongLoop) -> None:
         """Make the run dead, and leave the step ready for a retry with corrected code.
 
         `StepFailed` would let the function compensate for a step whose work may have succeeded.
