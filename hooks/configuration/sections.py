@@ -176,7 +176,8 @@ class HooksConfig:
         integer(1, ASYNC_CONCURRENCY_MAX),
         None,
         "This node's limit on concurrent async jobs and runs of a queue. By default it is"
-        " `TREMULA_ASYNC_CONCURRENCY`, or else 100 for functions without their own `concurrency`.",
+        " `TREMULA_ASYNC_CONCURRENCY`, or else 100 for functions without their own `concurrency`"
+        " (16 with Django's ORM).",
     )
     local_reads: bool | None = setting(
         boolean,

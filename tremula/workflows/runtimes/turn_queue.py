@@ -1,4 +1,4 @@
-"""Decide when a sync step may start, and how much of its time counts (docs/adr/0120).
+"""Decide when a sync step may start, and how much of its time counts (docs/adr/0119).
 
 Only its processor time shows whether a step computes or waits, so each function has a queue whose
 steps start a few at a time. A step that turns out to wait, or ends quickly, makes way for two more.
