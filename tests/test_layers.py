@@ -72,7 +72,7 @@ IO_MODULES = {
     "tremula": "clocks lazy_imports pytest_plugin",
     "tremula/records": "tuples",  # converts UUIDs
     "tremula/runtime/api": "context decorators key_reader",
-    "tremula/runtime/loading": "saved_code worker_modules",
+    "tremula/runtime/loading": "saved_code saved_imports worker_modules",
     "tremula/runtime": "project",
     "tremula/jobs": "definition output_buffer",  # one logs a warning, and one has a lock
     "tremula/outbox": "metrics relay response_timeout table term urls",
@@ -130,7 +130,6 @@ READS_ENVIRONMENT = (
     "tremula/testing/",
     "tremula/runtime/project.py",
     "tremula/values/hazards.py",  # `strict`, which every client obeys
-    "tremula/runtime/loading/saved_code.py",  # a descriptor from the parent process
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",
     "tremula/worker/__main__.py",
@@ -138,7 +137,6 @@ READS_ENVIRONMENT = (
     "tremula/runtime/processes/keeper_main.py",
     "tremula/runtime/supervisor/template",  # passes it on to the worker's processes
     "tremula/runtime/runner/template_main.py",
-    "tremula/django/apps.py",  # the same
 )
 
 
@@ -354,6 +352,7 @@ def test_outgoing_requests_use_one_send_path() -> None:
         or (_name(path).startswith(("hooks/", "tremula/")) and resolves.search(text))
     ]
     expected = ["hooks/outgoing/http_client.py", "tremula/net/connecting.py"]
+    expected += ["tremula/runtime/interpreter/sockets.py"]  # wraps descriptors that are open
     # The fixtures connect only to loopback ports that they have bound themselves.
     expected += ["tremula/testing/fake_server.py", "tremula/testing/local_cluster.py"]
     assert sending == [*expected, "tremula/tracing/sockets.py"]
@@ -377,7 +376,11 @@ def test_data_is_never_executed() -> None:
             for keyword in node.keywords:
                 if keyword.arg == "shell" and ast.unparse(keyword.value) != "False":
                     wrong.append(f"{_name(path)}:{node.lineno} passes shell=")
-    assert wrong == []
+    # These pass the user's compiled modules between its own processes, as `__pycache__` does.
+    saved_code = [
+        f"tremula/runtime/loading/saved_{name}.py: marshal" for name in ("code", "imports")
+    ]
+    assert wrong == saved_code
 
 
 def test_event_data_is_read_by_name() -> None:

@@ -3,7 +3,7 @@
 The node supervises them as a worker does (`tremula.runtime.supervisor`). Hooks, veto rules and
 built-in handlers share one process. Jobs have others, unless they declare `isolation="none"`.
 
-A *template* process imports the user's code, and the children that run it are started from there.
+A *template* process forks the children, which import the user's code and run it.
 `run` keeps the template alive. One pool of children serves hooks and another serves jobs. Each
 function has a *plan*, whose `placement` is its isolation: "none" means the hooks' process.
 
@@ -36,6 +36,7 @@ from tremula.runtime.calls.outcomes import Outcome, Postponed, outcome_from_wire
 from tremula.runtime.loading.plans import FunctionPlan
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.process_tree import GRACE_S, KILL_WAIT_S, POLL_S, describe_status
+from tremula.runtime.processes.resources import memory_file
 from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.supervisor.call import SupervisedCall
 from tremula.runtime.supervisor.child import OVERLAP_ADVICE, TAINTED, Child, Observer
@@ -202,7 +203,8 @@ class PythonRunner(Runner, Observer):
                 if on_demand:
                     task_status.started()
                     await self._is_wanted.wait()
-                await self._keep_loaded(None if on_demand else task_status)
+                with memory_file("tremula-code") as saved:
+                    await self._keep_loaded(None if on_demand else task_status, saved.fileno())
         except BaseExceptionGroup as group:
             raise unwrap_single(group) from None
         finally:
@@ -214,6 +216,8 @@ class PythonRunner(Runner, Observer):
         The hooks' process is the last, so that a job's process cannot overwrite what it saves.
         """
         if self._pools:
+            if self.hooks.template is not None:
+                await self.hooks.template.dismiss_spares()
             await self._close(self._jobs)
             await self._close(self.hooks)
 
@@ -247,12 +251,12 @@ class PythonRunner(Runner, Observer):
         self._jobs = JobPool(for_jobs, nursery, self)
         self._pools = [self.hooks, self._jobs]
 
-    async def _keep_loaded(self, starting: trio.TaskStatus[None] | None) -> None:
+    async def _keep_loaded(self, starting: trio.TaskStatus[None] | None, saved: int) -> None:
         """Start the template, and restart it when it exits. Report the first start."""
         while True:
             delay_ms = self._limits.host_restart_ms_first
             try:
-                async with self.code.loaded(self._output) as template:
+                async with self.code.loaded(self._output, saved) as template:
                     first, other = self._pools_in_order(template)
                     other.use(template)
                     await first.switch_to(template)
@@ -364,11 +368,8 @@ class PythonRunner(Runner, Observer):
 
     # --- Observer ---
 
-    def accepts(self, child: Child, is_same_code: bool) -> bool:
-        """Use a new child even if it has found other handlers, which only a reload replaces."""
-        if not is_same_code:
-            self._log.error("handler host has loaded other handlers than before", host=_NAME)
-        return True
+    def on_refusal(self, reason: str) -> None:
+        self._log.error("handler host cannot load the code", host=_NAME, reason=reason)
 
     def on_failed_start(self, allowed_s: float) -> None:
         self._log.error("handler host not started", host=_NAME, reason="see the error above")

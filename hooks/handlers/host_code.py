@@ -1,7 +1,7 @@
-"""Import a node's Python code in a template process, and read what it declares.
+"""Import a node's Python code in child processes, and read what it declares.
 
-The node never imports user code itself. The *template* is a child process that does (`host_main`),
-and from which the processes that run handlers are started. Together they are the *handler host*.
+The node never imports user code itself. It starts a *template* (`host_main`), which forks the
+processes that import the code and run its handlers. Together they are the *handler host*.
 """
 
 import os
@@ -24,6 +24,7 @@ from tremula.errors import unwrap_single
 from tremula.runtime.loading.plans import FunctionPlan
 from tremula.runtime.loading.registry import RegisteredFunction
 from tremula.runtime.loading.sources import CodeSources, SourceProblem
+from tremula.runtime.project import to_variables
 from tremula.runtime.supervisor.template import Template, start_template
 
 _DRAIN_SECONDS: Final = 0.5  # time to read the remaining output of a dead process
@@ -52,9 +53,14 @@ class HostCode:
         return self.template.plan_by_route.get((None, function_id)) if self.template else None
 
     @asynccontextmanager
-    async def loaded(self, output: OutputForwarder | None = None) -> AsyncIterator[Template]:
-        """Keep a template for the block. Raises WorkerError or OSError."""
-        template = await self._start(DEVNULL if output is None else PIPE)
+    async def loaded(
+        self, output: OutputForwarder | None = None, code: int | None = None
+    ) -> AsyncIterator[Template]:
+        """Keep a template for the block. Raises WorkerError or OSError.
+
+        `code` is a file for the saved code, with which a later template runs the same.
+        """
+        template = await self._start(DEVNULL if output is None else PIPE, code)
         printed = template.process.stdout
         try:
             async with trio.open_nursery() as nursery:
@@ -77,9 +83,12 @@ class HostCode:
             if printed is not None:
                 await trio.aclose_forcefully(printed)
 
-    async def _start(self, stdout: int) -> Template:
+    async def _start(self, stdout: int, code: int | None) -> Template:
         # The process imports from this interpreter's path, never from its working directory.
         path = os.pathsep.join(filter(None, sys.path))
+        environment = {**self.environment, "PYTHONPATH": path}
+        if not any(self.sources) and sys.platform != "darwin":  # nothing to import, so no spare
+            environment |= to_variables({"preload": True})
         return await start_template(
             [sys.executable, "-P", "-m", "hooks.handlers.host_main"],
             settings={
@@ -89,14 +98,14 @@ class HostCode:
                 "client": self.client,
                 "built_in": [(built_in_route(kind), each) for kind, each in self.built_in.items()],
             },
-            environment={**self.environment, "PYTHONPATH": path},
+            code=code,
+            environment=environment,
             spawn=partial(self.spawn, stdout=stdout, stderr=STDOUT),
         )
 
     async def _load(self, template: Template) -> None:
         template.start_s_max = self.limits.host_start_ms_max / 1000
         await template.load()
-        template.keep_code()  # only a reload may change it
         problems, files, self.variables = template.details
         self.template = template
         self.files = list(files)

@@ -57,8 +57,7 @@ class _NodeSite(Site):
         self._settings = settings = role.read_settings()
         self._limits = limits = HookLimits(**settings["limits"])
         self._clients = settings["client"] and _Lazy(*settings["client"])
-        # On macOS, the first argument may name the interpreter outside its virtual environment.
-        self.command = [sys.executable, *sys.orig_argv[1:]]
+        self.modules = CodeSources(*settings["sources"]).modules
         self.outcome_bytes_max = limits.host_frame_bytes_max
         self.callback_s_max = limits.host_callbacks_ms_max / 1000
         self.callback_retry_s = limits.host_restart_ms_max / 1000

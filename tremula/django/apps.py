@@ -1,6 +1,5 @@
 """The configuration of the Django application."""
 
-import os
 import sys
 from typing import Any
 
@@ -12,12 +11,6 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import pre_migrate
 
 from tremula.django.tables import create_tables
-from tremula.runtime.interpreter import ROLE_VARIABLE
-
-if ROLE_VARIABLE in os.environ:  # a process of a worker is about to import the project's models
-    from tremula.runtime.loading.saved_code import use_saved_code
-
-    use_saved_code()
 
 
 class TremulaConfig(AppConfig):

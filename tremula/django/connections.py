@@ -8,6 +8,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from django import db
 from django.conf import settings
+from django.core.cache import caches
 from django.db.transaction import TransactionManagementError
 
 from tremula.outbox.transactions import commits_immediately
@@ -43,6 +44,21 @@ def no_open_transaction() -> Iterator[None]:
             f"the function left a transaction open in the database {abandoned[0].alias!r}, so it "
             "was rolled back; use `with transaction.atomic():`"
         )
+
+
+def close_after_import() -> None:
+    """Close the connections and pools that the imports and the system checks have opened.
+
+    Forks must not share them, and a spare process should occupy none.
+    """
+    db.connections.close_all()
+    for connection in db.connections.all(initialized_only=True):
+        if hasattr(connection, "close_pool"):
+            connection.close_pool()
+    caches.close_all()
+    for alias in caches:
+        with suppress(AttributeError):  # it has not been used
+            del caches[alias]  # Redis keeps its pool after `close`
 
 
 def used_connections() -> list[Any]:

@@ -18,6 +18,7 @@ from django.utils.module_loading import import_string, module_has_submodule
 from tremula.django.declarations import declares_task
 from tremula.django.framework import TASK_TYPES, base
 from tremula.runtime.calls.logs import log
+from tremula.runtime.loading.import_failures import IMPORT_FAILURES
 
 
 def import_task_modules(allowed: Collection[str]) -> None:
@@ -40,6 +41,7 @@ def try_imports(allowed: Collection[str]) -> Iterator[str]:
         try:
             import_module(module)
         except (Exception, SystemExit) as error:  # it may be meant for other workers
+            IMPORT_FAILURES[module] = error
             yield f"cannot import {module}: {error!r}"
 
 

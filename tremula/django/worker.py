@@ -22,7 +22,8 @@ from typing import Any, Final, cast
 import trio
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django import db
-from django.core.cache import caches
+from django.apps import apps
+from django.conf import settings
 from django.utils import timezone
 
 from tremula.client import open_trio_client
@@ -39,7 +40,11 @@ from tremula.client.connection.environment import ConnectionSettings
 from tremula.django import overrides, results
 from tremula.django.adoption import adopt_tasks, move_task
 from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
-from tremula.django.connections import check_connections_in_threads, checked_connections
+from tremula.django.connections import (
+    check_connections_in_threads,
+    checked_connections,
+    close_after_import,
+)
 from tremula.django.definitions import async_task_names, task_policies
 from tremula.django.framework import signals
 from tremula.django.loading import import_task_modules, is_allowed, load_task
@@ -56,6 +61,7 @@ from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.logs import CURRENT, log
 from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, add_outermost
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed
+from tremula.runtime.loading.import_failures import raise_if_port_taken
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.worker_hooks import select_hooks
 from tremula.runtime.project import current_variables
@@ -275,8 +281,8 @@ def program_of(
     def load() -> list[Handler]:
         # Otherwise each new process would import them, within the timeout of a task.
         import_task_modules(() if hooks else allowed)
-        db.connections.close_all()  # the imports and the system checks may have opened some
-        caches.close_all()
+        raise_if_port_taken()
+        close_after_import()
         on_shutdown(db.connections.close_all, overlap=True)
         on_shutdown(_movers.shutdown, overlap=True)
         add_outermost(HOOK_MIDDLEWARE, close_old_connections)
@@ -297,7 +303,9 @@ def program_of(
         """The hooks use the first queue's, and so does a queue that only a dead worker had."""
         return by_queue.get(queue, workers[0]).connection_settings()
 
-    return WorkerProgram(command, load, connection_of, identity)
+    modules = [settings.SETTINGS_MODULE or "", *(app.name for app in apps.get_app_configs())]
+    own = [each for each in modules if each.partition(".")[0] != "django"]
+    return WorkerProgram(command, load, connection_of, identity, own)
 
 
 async def run_in_threads(workers: Sequence[Worker], how: Working) -> None:

@@ -10,6 +10,6 @@ it the attempts. Each part imports only those below it (docs/adr/0074):
     api          has the decorators, contexts and exceptions that user code imports
     tasks        runs any kind of callable, on either event loop
     processes    keeps a process and its descendants, also for commands
-    interpreter  lists this process's modules and open files
+    interpreter  lists this process's modules, open files and sockets
     project      reads the project's declarations
 """

@@ -48,6 +48,7 @@ def main() -> None:
         load=partial(load_modules, options.modules, options.queue, options.hook),
         connection_of=lambda queue: connection(),
         identity=(sorted(options.modules), sorted(options.queue)),
+        modules=options.modules,
     )
     settings = WorkerSettings(
         concurrency=options.concurrency or DefaultConcurrency(core_count()),

@@ -1,6 +1,6 @@
 """Hand a worker's hooks from one version of the code to the next, without repeating an event.
 
-Each version has a *template*, the process that has imported it, and a `HookWorker` with its own
+Each version has a *template*, which forks its processes, and a `HookWorker` with its own
 session at a node. On a reload the new version attaches first. Once it gets events, the old one
 *drains*: it finishes its running attempts, and takes no more. If the cluster refuses a hook of the
 new version, the old one stays.
@@ -129,6 +129,7 @@ class HookVersions:
 
     async def _close(self, worker: HookWorker) -> None:
         await worker.ended.wait()
+        await worker.template.dismiss_spares()
         await worker.pool.close()
         await worker.template.aclose()
         self.workers.remove(worker)

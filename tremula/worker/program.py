@@ -14,6 +14,7 @@ class WorkerProgram(NamedTuple):
     load: Callable[[], Sequence[Handler]]  # imports the code; the supervisor never calls it
     connection_of: Callable[[Any], ConnectionSettings]  # by queue, or None for the hooks
     identity: Sequence[object]  # the arguments that select its functions, and outlast a deploy
+    modules: Sequence[str]  # whose packages are the user's code, even if they are installed
 
 
 class CodeDetails(NamedTuple):

@@ -1,7 +1,7 @@
 """The supervisor: load the code, work on its queues and hooks, reload, report health and drain.
 
-This is the main process of `tremula-worker`. Each load starts a *template*, a process that imports
-the user's code and forks the processes that run it. Its `routes` list the job functions by queue.
+This is the main process of `tremula-worker`. Each load starts a *template*, which forks the
+processes that import and run the user's code. Its `routes` list the job functions by queue.
 Each queue gets a `Work` loop, which claims jobs for the pool of processes, and `HookVersions` runs
 the hooks.
 
@@ -160,6 +160,9 @@ class _Supervisor:
     async def _close(self, pools: Sequence[Pool]) -> None:
         deadline = max(self._closing_by, trio.current_time() + EXIT_S_MIN)
         with trio.move_on_at(deadline) as self._closing:
+            for pool in pools:
+                if pool.template is not None:
+                    await pool.template.dismiss_spares()
             async with trio.open_nursery() as nursery:
                 for pool in pools:
                     nursery.start_soon(pool.close)
@@ -204,7 +207,7 @@ class _Supervisor:
             await trio.sleep(WATCH_INTERVAL_S)
             template = self._pool.template
             assert template is not None, "it was loaded"
-            if self._has_new_code() or template.is_outdated or not template.is_alive:
+            if self._has_new_code() or not template.is_alive:
                 async with trio.open_nursery() as reloading:
                     reloading.start_soon(self._reload, working, reloading.cancel_scope)
                     while not reloading.cancel_scope.cancel_called:
@@ -213,27 +216,35 @@ class _Supervisor:
                             reloading.cancel_scope.cancel()
 
     async def _reload(self, working: trio.Nursery, reloading: trio.CancelScope) -> None:
-        log.info("loading the code again")
-        self._is_reload_requested = False
+        """Load the code on disk if that was requested, or else replace a template that has died."""
+        old = self._pool.template
+        assert old is not None, "it was loaded"
         try:
-            with self._sources.loading():
-                await self._load(working)
+            if self._has_new_code():
+                log.info("loading the code again")
+                self._is_reload_requested = False
+                with self._sources.loading():
+                    await self._load(working)
+            else:
+                log.warning("the process that starts the others has died, and is replaced")
+                await self._load(working, old.code)
         except (WorkerError, OSError) as error:
-            assert self._pool.template is not None, "it was loaded"
-            self._pool.template.keep_code()
+            old.prepare_spare()
             log.error("%s", error)
         reloading.cancel()
 
     def _has_new_code(self) -> bool:
         return self._is_reload_requested or self._sources.has_changed()
 
-    async def _load(self, working: trio.Nursery) -> None:
-        template = await start_template(self._program.command, self._folder)
+    async def _load(self, working: trio.Nursery, code: int | None = None) -> None:
+        template = await start_template(self._program.command, self._folder, code=code)
         template.record = self._record
         warning = trio.CancelScope()
         self._nursery.start_soon(_warn_of_slow_load, warning)
         try:
             await template.load()
+            if self._pool.template is not None:
+                await self._pool.template.dismiss_spares()
             async with self._hooks.switch_to(template):
                 if template.routes:
                     await self._pool.switch_to(template)
@@ -244,7 +255,7 @@ class _Supervisor:
             raise
         finally:
             warning.cancel()
-        if self._settings.reload:
+        if self._settings.reload and code is None:
             self._sources.watch(template.files)
         for line in describe_plans(template.plans):
             log.info("%s", line)

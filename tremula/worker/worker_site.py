@@ -63,7 +63,7 @@ class _WorkerSite(Site):
     fails_late_jobs = True
 
     def __init__(self, program: WorkerProgram) -> None:
-        self.command = program.command
+        self.modules = program.modules
         self._program = program
         self._clients: dict[str | None, WorkerClients] = {}
 

@@ -17,8 +17,9 @@ from tremula.events.topics import closest
 from tremula.runtime.api.decorators import CALLBACKS
 from tremula.runtime.interpreter.modules import imported_modules, namespace_of
 from tremula.runtime.loading.declarations import is_marked, marked, unreachable, unstacked
+from tremula.runtime.loading.import_failures import IMPORT_FAILURES
 from tremula.runtime.loading.registry import Function, Registry
-from tremula.runtime.loading.saved_code import saved_spec
+from tremula.runtime.loading.saved_imports import loader_of
 from tremula.shadowing import find_user_spec, import_user_module
 from tremula.values.encoding import keep_tail
 
@@ -99,7 +100,7 @@ def _import_file(path: Path) -> ModuleType:
     if _FILES_PACKAGE not in sys.modules:
         sys.modules[_FILES_PACKAGE] = ModuleType(_FILES_PACKAGE)
     name = f"{_FILES_PACKAGE}.{path.stem}"
-    spec = saved_spec(name) or importlib.util.spec_from_file_location(name, path)
+    spec = importlib.util.spec_from_file_location(name, path, loader=loader_of(name, str(path)))
     if spec is None or spec.loader is None:
         raise ImportError(f"{path} is not a Python file")
     module = importlib.util.module_from_spec(spec)
@@ -136,6 +137,7 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
     try:
         loaded = load()
     except BaseException as error:
+        IMPORT_FAILURES[name] = error
         found.problems.append(SourceProblem(name=name, text=_reason(error)))
         # Drop the start-up and shut-down callbacks that the failed import has registered.
         imported = sys.modules.keys() - {name}

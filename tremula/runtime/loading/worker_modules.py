@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Sequence
+from os.path import normpath
 from pathlib import Path
 from types import ModuleType
 
@@ -12,6 +12,7 @@ from tremula.limits.events import JOB_TIMEOUT_MS
 from tremula.runtime.loading.declarations import declares_job, marked
 from tremula.runtime.loading.program import Handler, WorkerError, check_project
 from tremula.runtime.loading.routes import checked_definition, policy_of
+from tremula.runtime.loading.saved_imports import source_exists, working_folder
 from tremula.runtime.loading.worker_hooks import find_hooks, select_hooks
 from tremula.shadowing import import_user_module
 
@@ -19,7 +20,7 @@ from tremula.shadowing import import_user_module
 def load_modules(
     names: Sequence[str], queues: Sequence[str], patterns: Sequence[str]
 ) -> list[Handler]:
-    sys.path.insert(0, os.getcwd())
+    sys.path.insert(0, working_folder())
     modules = [_import(name) for name in names]
     check_project()  # the modules may have set its variables
     jobs = _find_jobs(modules)
@@ -57,10 +58,10 @@ def _of_queue(handlers: list[Handler], queue: str) -> list[Handler]:
 def _import(name: str) -> ModuleType:
     module = name
     if name.endswith(".py"):
-        path = Path(name).absolute()
+        path = Path(normpath(Path(working_folder(), name)))
         module = path.stem
         folder = path.parent
-        while (folder / "__init__.py").exists():
+        while source_exists(folder / "__init__.py"):
             module = f"{folder.name}.{module}"
             folder = folder.parent
         sys.path.insert(0, str(folder))
@@ -69,4 +70,5 @@ def _import(name: str) -> ModuleType:
     except ModuleNotFoundError as error:
         if not f"{module}.".startswith(f"{error.name}."):
             raise
-        raise WorkerError(f'cannot find "{name}" in {os.getcwd()} or on the Python path') from None
+        places = f"in {working_folder()} or on the Python path"
+        raise WorkerError(f'cannot find "{name}" {places}') from None

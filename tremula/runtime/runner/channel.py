@@ -19,9 +19,11 @@ class Channel:
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
+        os.set_inheritable(descriptor, False)
         self.is_in_fork = False
         os.register_at_fork(after_in_child=self._note_fork)
         self._reader = FrameReader(protocol.REQUEST_BYTES_MAX)
+        self._unread: list[tuple[Any, ...]] = []
         self._lock = threading.RLock()  # a signal handler may log
         self._pending: SimpleQueue[bytes] = SimpleQueue()
         self._has_writer = threading.Lock()  # acquired once
@@ -31,11 +33,19 @@ class Channel:
 
     def receive(self) -> list[tuple[Any, ...]]:
         """Wait for messages. Return none if the supervisor is gone."""
+        if self._unread:
+            messages, self._unread = self._unread, []
+            return messages
         with suppress(ConnectionError):
             while data := os.read(self.descriptor, protocol.READ_BYTES):
                 if messages := list(self._reader.feed(data)):
                     return messages
         return []
+
+    def wait_for(self, kind: int) -> bool:
+        """Wait for messages, and leave them unread. Return whether the first is of this kind."""
+        self._unread = self.receive()
+        return bool(self._unread) and self._unread[0][0] == kind
 
     def send(self, *message: object) -> None:
         self.write(pack(*message))

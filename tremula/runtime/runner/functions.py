@@ -85,8 +85,7 @@ class Functions:
             f"{getattr(callback, '__module__', '')}:{name_of(callback)}": str(error)
             for callback, error in self._callbacks.errors.items()
         }
-        described = [each.describe() for each in self.handlers]
-        self._channel.send(protocol.READY, described, errors, self._callbacks.before_successor)
+        self._channel.send(protocol.READY, errors, self._callbacks.before_successor)
         if errors:
             threading.Thread(target=self._retry, name="tremula-start-up", daemon=True).start()
 

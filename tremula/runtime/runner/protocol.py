@@ -1,19 +1,19 @@
 """The messages between a supervisor and its processes.
 
-The supervisor is a worker or a node. Its *template* process imports the user's code, and forks
-*runners*, which execute it. Each runner has a small parent, its *keeper*, which can kill it. A
-*series* is several attempts of one hook that are sent in one request, and run one after another.
+The supervisor is a worker or a node. Its *template* process forks *runners*, which execute the
+user's code. Each runner has a small parent, its *keeper*, which can kill it. A *series* is several
+attempts of one hook that are sent in one request, and run one after another.
 
-If the supervisor has settings for them, each gets [SETTINGS, value] first. From a template:
+From the process that imports the code, which is each runner, or else a preloading template:
 
     [LOADING, name]         it is about to import this
     [REFUSED, text]
-    [LOADED, [handler, ...], [plan, ...], [warning, ...], the site's details,
-     [source file, ...]]
+    [LOADED, [handler, ...], [plan, ...], the site's details, [source file, ...]]
 
-It then forks a child for each three descriptors that it receives: the keeper's socket, the runner's
-socket and the `Board`. To a runner:
+A template forks a child for each three descriptors that it receives: the keeper's socket, the
+runner's socket and the `Board`. To a runner:
 
+    [START]                 run the start-up callbacks; a spare exits if its socket closes instead
     [RUN, id, request, whether it is alone, monotonic time to start by]
     [CANCEL, id, whether to cancel an async function]       set `job.cancelled`
     [STOP, id, whether it is overdue]       interrupt it; if it is alone, STOP_SIGNAL does that
@@ -24,8 +24,8 @@ socket and the `Board`. To a runner:
 
 From a runner:
 
-    [LOADING, name]         an import or a start-up callback with its own time limit begins
-    [READY, [handler, ...], {start-up callback: error}, [shut-down callback without overlap, ...]]
+    [LOADING, name]         a start-up callback with its own time limit begins
+    [READY, {start-up callback: error}, [shut-down callback without overlap, ...]]
                             again after each retry of a start-up callback
     [SET_POLICY, id, policy]
     [REPORT, id, text, percent or nil]
@@ -49,17 +49,23 @@ import mmap
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+ROLE_VARIABLE: Final = "_TREMULA_WORKER_ROLE"
+"""Says what a supervisor has started this process for: a role and its descriptors."""
+PRELOADER: Final = "preloader"
 TEMPLATE: Final = "template"
 RUNNER: Final = "runner"
 FORK: Final = b"."
-FORK_SAVED: Final = b"s"  # a runner that imports the code must use `saved_code`
+PRELOAD_ADVICE: Final = (
+    "Each process imports the code. If the import opens a port, or does anything else that only one"
+    " process can, declare preload = true (TREMULA_PRELOAD=true)"
+)
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024  # more than any payload or effects that a cluster takes
 REQUEST_BYTES_MAX: Final = 64 * 1024 * 1024  # a batch of events for one attempt
 QUICK_S: Final = 0.001
 READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
-SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK, ONCE, HAZARD, RECALL, SPAN = range(9, 21)
+START, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK, ONCE, HAZARD, RECALL, SPAN = range(9, 21)
 READ, VALUES = range(21, 23)
 
 

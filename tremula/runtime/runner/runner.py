@@ -54,7 +54,7 @@ from tremula.runtime.runner.series import SeriesQueue, SeriesWatch
 from tremula.runtime.runner.signals import STOP_SIGNAL, SUPERVISORS_SIGNALS
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.threads import Threads
-from tremula.runtime.tasks.signal_handlers import replace_handler
+from tremula.runtime.tasks.signal_handlers import replace_handler, restore_handler
 
 _MAXRSS_BYTES: Final = 1 if sys.platform == "darwin" else 1024
 _SPAN_OUTCOMES: Final[dict[type, str]] = {
@@ -365,12 +365,12 @@ class _Runner:
             self._channel.write_soon(frame)
 
 
-def run_attempts(site: Site, handlers: Sequence[Handler], channel: int, board: int) -> NoReturn:
+def run_attempts(site: Site, handlers: Sequence[Handler], channel: Channel, board: int) -> NoReturn:
     """Serve the supervisor, and exit without returning into the template's frames."""
-    os.set_inheritable(channel, False)
     os.set_inheritable(board, False)
-    runner = _Runner(site, handlers, Channel(channel), Board.open(board))
+    runner = _Runner(site, handlers, channel, Board.open(board))
     for number in (*SUPERVISORS_SIGNALS, STOP_SIGNAL):
+        restore_handler(number)  # from the one for the import
         replace_handler(number, runner.on_signal)
     with suppress(OSError):  # when memory runs out, the kernel should spare the supervisor
         Path("/proc/self/oom_score_adj").write_text("1000")

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 class Site(ABC):
     """The kind of supervisor that a runner serves."""
 
-    command: Sequence[str]  # starts another process with this site
+    modules: Sequence[str] = ()  # whose packages are the user's code, even if they are installed
     details: object = None  # what the supervisor learns about the code, besides its handlers
     adopts_orphans = True  # unless the supervisor does
     fails_late_jobs = (

@@ -19,9 +19,7 @@ is *stuck* if all that remains of it is a thread that cannot be stopped.
 
 from __future__ import annotations
 
-import ctypes
 import signal
-import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -43,12 +41,11 @@ from tremula.runtime.calls.outcomes import (
 from tremula.runtime.calls.series import SERIES_AGE_MS_MAX
 from tremula.runtime.processes import process_tree
 from tremula.runtime.processes.frames import FrameReader, pack
-from tremula.runtime.processes.resources import memory_file, resident_bytes
+from tremula.runtime.processes.resources import resident_bytes
 from tremula.runtime.runner import protocol
-from tremula.runtime.runner.protocol import Board, RouteKey
+from tremula.runtime.runner.protocol import RouteKey
 from tremula.runtime.runner.signals import STOP_SIGNAL
 from tremula.runtime.supervisor.call import CLEANUP_S, Fate, SupervisedCall
-from tremula.runtime.supervisor.keeper import KeeperLink
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
 from tremula.runtime.tasks import span_relay
@@ -69,12 +66,9 @@ _SPARED_NOTE: Final = "a neighbour was stopped, so this process is killed after 
 class Observer:
     """The supervisor's view of its processes. A node overrides what a worker does here."""
 
-    def accepts(self, child: Child, is_same_code: bool) -> bool:
-        """Decide whether a process that has started may take calls."""
-        if not is_same_code:
-            log.warning("the jobs' definitions have changed on disk")
-            child.template.is_outdated = True
-        return is_same_code
+    def on_refusal(self, reason: str) -> None:
+        """Report why a new process could not import the code."""
+        log.error("a new process cannot load the code: %s", reason)
 
     def on_failed_start(self, allowed_s: float) -> None:
         log.error(
@@ -102,7 +96,7 @@ class Observer:
 
 
 class Child:
-    """A runner, from the request to fork it until all of its processes are gone."""
+    """A runner, from the moment that a pool takes it until all of its processes are gone."""
 
     def __init__(
         self,
@@ -136,16 +130,13 @@ class Child:
         self._loop_free_at = inf  # the last check at which no stopped call held an event loop
         self._fault: str | None = None  # why it was killed, if a call is to blame
         self._reader = FrameReader(limits.frame_bytes_max or protocol.FRAME_BYTES_MAX)
-        self._output = bytearray(template.greeting)
+        self._output = bytearray(pack(protocol.START))
         self._has_output = trio.Event()
         self._has_output.set()
-        connection, keepers_end = _socket_pair()
-        self._runner, runners_end = _socket_pair()
-        with memory_file("tremula-board") as file:
-            file.truncate(ctypes.sizeof(Board))
-            self._board = Board.open(file.fileno())
-            self._in_transit = template.fork(keepers_end, runners_end, file.fileno())
-        self.keeper = KeeperLink(connection, on_report=self._in_transit.close)
+        self._process = template.take_process()
+        self._runner = self._process.socket
+        self._board = self._process.board
+        self.keeper = self._process.keeper
 
     @property
     def is_tainted(self) -> bool:
@@ -187,6 +178,12 @@ class Child:
             self._jobs_taken += 1
             if self._jobs_taken == self._limits.max_jobs:
                 self.retire()
+
+    def take_back(self) -> None:
+        """Return the call of a process that is not ready, so that the pool places it again."""
+        (call,) = self.calls.values()
+        self._jobs_taken -= 1
+        self._end(call, None, Fate.TAKEN_BACK)
 
     def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
         """Interrupt a call, and kill the processes unless it ends in time."""
@@ -294,7 +291,7 @@ class Child:
         """Serve the process until it is gone. Then call `end_calls`."""
         with self._runner:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self.template.close_at_exit, self._in_transit)
+                nursery.start_soon(self._process.release_ends)
                 nursery.start_soon(self._read_runner)
                 nursery.start_soon(self._write_runner)
                 await self.keeper.wait_ended()
@@ -390,27 +387,17 @@ class Child:
         call.cut()
         self._set_deadline(call)
 
-    def _on_ready(
-        self,
-        described: Sequence[object],
-        errors: Mapping[str, str],
-        before_successor: Sequence[str],
-    ) -> None:
+    def _on_ready(self, errors: Mapping[str, str], before_successor: Sequence[str]) -> None:
         """Handle READY, and send the waiting calls.
 
-        A process that starts beside its predecessor is killed instead if it has found other
-        functions, or has new start-up errors.
+        A process that starts beside its predecessor is killed if it has new start-up errors.
         """
         self.before_successor = before_successor
         self.startup_errors = errors
         if self.is_ready or self.was_killed:
             return
-        is_same_code = self.template.has_handlers(described)
-        if not self._observer.accepts(self, is_same_code):
-            return self.kill()
         if self.predecessor is not None:
-            has_new_errors = errors.keys() - self.predecessor.startup_errors.keys()
-            if has_new_errors or not is_same_code:
+            if errors.keys() - self.predecessor.startup_errors.keys():
                 return self.kill()
             self.predecessor = None
         self.is_ready = True
@@ -553,7 +540,9 @@ class Child:
     def _on_message(self, kind: int, *fields: Any) -> None:
         if kind == protocol.READY:
             self._on_ready(*fields)
-        elif kind == protocol.LOADING:
+        elif kind == protocol.REFUSED:
+            self._observer.on_refusal(*fields)
+        elif kind in (protocol.LOADING, protocol.LOADED):
             if not (self.is_ready or self.was_dismissed):
                 self._kill_at = trio.current_time() + self.template.start_s_max
         elif kind == protocol.LOG:
@@ -582,10 +571,3 @@ def _timed_out(call: SupervisedCall, error: str) -> Failed | None:
     if call.is_overdue and call.request.timeout_ms is not None:
         return Failed(error, kind=FailureKind.TIMEOUT, output=call.output)
     return None
-
-
-def _socket_pair() -> tuple[socket.socket, socket.socket]:
-    ours, theirs = socket.socketpair()
-    ours.setblocking(False)
-    theirs.setblocking(True)
-    return ours, theirs

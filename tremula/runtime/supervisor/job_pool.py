@@ -5,7 +5,7 @@ names one process, which its jobs keep even while it is idle, and with it their 
 which the limits allow no process wait.
 
 `Pool` starts and watches the processes, and this subclass chooses among them. It inherits
-`template` (the process that has imported the code, and forks the others), `_general` (the processes
+`template` (the process that forks the others), `_general` (the processes
 for ordinary jobs), `_isolated` (those for jobs that were present at a crash), and `_tainted` (those
 that are being replaced because sync code was interrupted there).
 """
@@ -132,6 +132,15 @@ class JobPool(Pool):
         super()._on_end(child, call, outcome, fate)
         if self._waiting:
             self._place_waiting()
+        if self._general and not self._general[-1].is_ready and child.is_ready:
+            self._relieve_starting(child)
+
+    def _relieve_starting(self, child: Child) -> None:
+        """Give a process that has become idle a job that waits for the import of another one."""
+        if child is self._find_idle():
+            for other in self._general:
+                if other.calls and not (other.is_ready or other.is_shared or other.is_ending):
+                    return other.take_back()
 
     def _repeat(self, call: SupervisedCall, fate: Fate) -> None:
         """Hand a job without an outcome back to its queue."""

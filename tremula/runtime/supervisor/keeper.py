@@ -30,6 +30,7 @@ class KeeperLink:
         self._socket = connection
         self._on_report = on_report
         self._reports: dict[bytes, int] = {}
+        self._rest = b""  # of an incomplete line
 
     @property
     def pid(self) -> int | None:
@@ -57,7 +58,7 @@ class KeeperLink:
 
     async def wait_ended(self) -> None:
         """Wait until the runner and its descendants are gone. A cancellation kills them."""
-        with self._socket, suppress(ConnectionError):
+        with self._socket:
             try:
                 await self._read_reports()
             except trio.Cancelled:
@@ -69,20 +70,44 @@ class KeeperLink:
         if b"ended" not in self._reports:
             await self._kill_session()
 
+    def has_ended(self) -> bool:
+        """Return whether the runner has exited, without waiting. This is for a spare."""
+        with suppress(BlockingIOError):
+            while self._receive():
+                pass
+            return True
+        return self.is_ending
+
+    def close(self) -> None:
+        self._socket.close()
+
+    async def wait_confirmed(self) -> None:
+        """Wait until the template has received the request for this keeper, or has exited."""
+        if not self._reports:
+            await trio.lowlevel.wait_readable(self._socket)
+            self._receive()
+
     async def _read_reports(self) -> None:
-        rest = b""
         while b"ended" not in self._reports:
             await trio.lowlevel.wait_readable(self._socket)
-            data = self._socket.recv(READ_BYTES)
-            if not data:
+            if not self._receive():
                 return
-            self._on_report()
-            *lines, rest = (rest + data).split(b"\n")
-            for word, number in map(bytes.split, lines):
-                self._reports[word] = int(number)
-            if self.has_expired or b"exited" in self._reports:
-                self.is_ending = True
-                self.stop()
+
+    def _receive(self) -> bool:
+        """Read the reports that have arrived. Return False after the last."""
+        data = b""
+        with suppress(ConnectionError):
+            data = self._socket.recv(READ_BYTES)
+        if not data:
+            return False
+        self._on_report()
+        *lines, self._rest = (self._rest + data).split(b"\n")
+        for word, number in map(bytes.split, lines):
+            self._reports[word] = int(number)
+        if self.has_expired or b"exited" in self._reports:
+            self.is_ending = True
+            self.stop()
+        return True
 
     def _send(self, word: str, *times: float) -> None:
         now = trio.current_time()

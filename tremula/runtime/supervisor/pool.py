@@ -1,7 +1,7 @@
 """Start and replace runners, and give each call to one. Subclasses choose which.
 
 A *runner* is a process for user code, which a `Child` represents here. It is forked from a
-*template*, a process that has imported one version of that code. A *call* is one attempt of a hook
+*template*, a process that stands for one version of that code. A *call* is one attempt of a hook
 or a job. Calls that find no process wait, and a periodic check places them.
 
 When a process with several calls dies, the culprit is often unknown, so no attempt counts as
@@ -28,11 +28,10 @@ from tremula.runtime.supervisor.call import Fate, SupervisedCall
 from tremula.runtime.supervisor.child import Child, Observer
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.tainted import TaintedProcesses
-from tremula.runtime.supervisor.template import START_S_MAX, Template
+from tremula.runtime.supervisor.template import START_FACTOR, START_S_MAX, Template
 
 CHECK_INTERVAL_S: Final = 0.05
 SUSPECTS_MAX: Final = 10_000  # remembered jobs or handlers whose shared process has died
-START_FACTOR: Final = 5  # a later process may also take this many times as long as the first
 
 
 class Pool(ABC):
@@ -71,7 +70,7 @@ class Pool(ABC):
         except trio.Cancelled:
             first.kill()
             raise
-        took_s = trio.current_time() - began
+        took_s = template.import_s + trio.current_time() - began
         template.start_s_max = self._limits.start_s_min + START_FACTOR * took_s
         if not first.is_ready:
             raise WorkerError("a process did not start; see the error above")
@@ -245,8 +244,7 @@ class Pool(ABC):
     def _on_failed_start(self, child: Child, allowed_s: float) -> None:
         self._back_off()
         child.template.start_s_max = min(2 * allowed_s, START_S_MAX)  # it may just be slow
-        if not child.template.is_outdated:
-            self._observer.on_failed_start(allowed_s)
+        self._observer.on_failed_start(allowed_s)
 
     def _back_off(self) -> None:
         self.can_start = False

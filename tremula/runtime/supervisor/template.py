@@ -1,8 +1,10 @@
 """The supervisor's side of a template process, which stands for one version of the code.
 
-The supervisor (a worker or a node) never imports user code. It starts a template, which imports the
-code and describes its functions; `load` waits for that. Afterwards each `fork` asks the template
-for a runner, a process that executes those functions. `template_main` is the other side.
+The supervisor (a worker or a node) never imports user code. It starts a template, which forks the
+*runners* that import and execute the code. `load` waits until two of them have imported it. They
+are then *spares*, until a pool takes them. Afterwards one spare is always kept, so that a pool
+rarely waits for an import. A *preloading* template imports the code itself, and needs no spares.
+`template_main` is the other side.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import signal
 import socket
 import subprocess
 import sys
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import cache
@@ -19,20 +22,26 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from tremula.errors import unwrap_single
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes
-from tremula.runtime.interpreter import ROLE_VARIABLE
+from tremula.runtime import project
 from tremula.runtime.loading.plans import FunctionPlan, plan_of_group, warnings_of
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.end_proof import WorkerRecord
 from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.processes.process_tree import send_signal
+from tremula.runtime.processes.resources import memory_file
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.dispatch import Dispatch
 from tremula.runtime.runner.protocol import RouteKey
+from tremula.runtime.supervisor.process import RunnerProcess
 
 START_S_MAX: Final = 600.0
 """Time to import the code, or to run its start-up callbacks, which may load a large model."""
+START_FACTOR: Final = 5  # a later process may also take this many times as long as the first
+SECOND_IMPORT_S_MIN: Final = 30.0  # it may be waiting for a lock of the first
+SPARE_EXIT_S_MAX: Final = 5.0  # to finish its import, and call its exit functions
 
 
 class Route(NamedTuple):
@@ -59,7 +68,7 @@ def linked_working_directory() -> str | None:
 
 
 class NotLoaded(WorkerError):
-    """The import has hung or ended its process."""
+    """The import has failed, hung or ended its process."""
 
     def __init__(self, reason: str, source: str | None) -> None:
         where = "" if source is None else f": it was at {source}"
@@ -73,34 +82,42 @@ async def start_template(
     folder: str | None = None,
     *,
     settings: object = None,
+    code: int | None = None,
     environment: Mapping[str, str] | None = None,
     spawn: Callable[..., Awaitable[trio.Process]] = trio.lowlevel.open_process,
 ) -> Template:
-    """Start a template process. Raises OSError."""
+    """Start a template process. Raises OSError.
+
+    `code` is the `Template.code` of one that has died. This one then runs the same code.
+    """
+    environment = os.environ if environment is None else environment
+    preloads = environment.get(project.SETTINGS["preload"].variable) == "true"
     ours, theirs = socket.socketpair()
     theirs.setblocking(True)
-    variables = {
-        **(os.environ if environment is None else environment),
-        ROLE_VARIABLE: f"{protocol.TEMPLATE} {theirs.fileno()}",
-    }
-    with ours, theirs:
+    with ours, theirs, memory_file("tremula-settings") as given, memory_file("tremula-code") as new:
+        given.write(pack(settings))
+        given.flush()
+        descriptors = given.fileno(), new.fileno() if code is None else code, theirs.fileno()
+        role = [protocol.PRELOADER if preloads else protocol.TEMPLATE, *map(str, descriptors)]
         process = await spawn(
             command,
             cwd=folder,
             stdin=subprocess.DEVNULL,
-            env=variables,
-            pass_fds=[theirs.fileno()],
+            env={**environment, protocol.ROLE_VARIABLE: " ".join(role)},
+            pass_fds=descriptors,
             start_new_session=True,
         )
-        return Template(process, ours.dup(), settings)
+        return Template(process, ours.dup(), os.dup(descriptors[1]), preloads=preloads)
 
 
 class Template(trio.abc.AsyncResource):
     """A template process."""
 
-    def __init__(self, process: trio.Process, connection: socket.socket, settings: object) -> None:
+    def __init__(
+        self, process: trio.Process, connection: socket.socket, code: int, *, preloads: bool
+    ) -> None:
         self.process = process
-        self.greeting = b"" if settings is None else pack(protocol.SETTINGS, settings)
+        self.code = code  # the descriptor of its `SavedCode`
         self.routes: dict[str, Routes[Route]] = {}  # by queue
         self.hooks: dict[str, Any] = {}  # declarations by id
         self.async_routes: set[RouteKey] = set()
@@ -109,39 +126,54 @@ class Template(trio.abc.AsyncResource):
         self.plan_by_route: dict[RouteKey, FunctionPlan] = {}
         self.details: Any = None  # see `Site`
         self.record: WorkerRecord | None = None  # of a worker, which lists its keepers there
-        self.is_outdated = False  # a runner has imported other functions
+        self.import_s = 0.0  # how long a new runner needs for the import
         self.start_s_max = START_S_MAX  # for a runner
         self.files: Sequence[bytes] = ()  # of the user's modules
-        self._warnings: Sequence[str] = ()
-        self._described: Sequence[Any] = ()
-        self._fork_request = protocol.FORK
+        self._preloads = preloads
+        self._spares: deque[RunnerProcess] = deque()
+        self._dismissed: list[RunnerProcess] = []
         self._socket = connection
         connection.setblocking(False)
 
     async def load(self) -> None:
-        """Wait until it has imported the code. Raises WorkerError."""
-        reader = FrameReader(protocol.FRAME_BYTES_MAX)
-        source = None
-        stream = trio.SocketStream(trio.socket.from_stdlib_socket(self._socket))
-        with trio.move_on_after(self.start_s_max):
-            with suppress(trio.BrokenResourceError, ValueError):
-                await stream.send_all(self.greeting)
-                async for data in stream:
-                    for kind, *fields in reader.feed(bytes(data)):
-                        if kind == protocol.LOADED:
-                            return self._accept(*fields)
-                        if kind == protocol.REFUSED:
-                            raise NotLoaded(fields[0], None)
-                        (source,) = fields
-            raise NotLoaded("the process in which it was imported ended", source)
-        raise NotLoaded(f"did not load in {self.start_s_max * 1000:.0f} ms", source)
+        """Wait until the code is imported. Raises WorkerError or OSError.
+
+        The first import runs alone, because it may create what later ones only find, such as a
+        database's tables. The second proves that processes can be added and replaced.
+        """
+        if self._preloads:
+            return self._accept(*await _read_description(self._socket, self.start_s_max))
+        began = trio.current_time()
+        self._accept(*await self._import_in_spare(self.start_s_max))
+        self.import_s = trio.current_time() - began
+        try:
+            allowed_s = SECOND_IMPORT_S_MIN + START_FACTOR * self.import_s
+            await self._import_in_spare(min(allowed_s, self.start_s_max))
+        except NotLoaded as error:
+            reason = error.reason.removesuffix(f". {protocol.PRELOAD_ADVICE}")
+            reason = f"a second process cannot import it: {reason}. {protocol.PRELOAD_ADVICE}"
+            raise NotLoaded(reason, error.source) from None
+
+    async def _import_in_spare(self, timeout_s: float) -> Sequence[Any]:
+        spare = RunnerProcess(self._fork, self.process)
+        self._spares.append(spare)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(spare.release_ends)
+                nursery.start_soon(spare.keeper.wait_confirmed)
+                try:
+                    return await _read_description(spare.socket, timeout_s)
+                finally:
+                    nursery.cancel_scope.cancel()
+        except BaseExceptionGroup as group:
+            spare.keeper.stop()
+            raise unwrap_single(group) from None
 
     def _accept(self, described: Sequence[Any], plans: Sequence[Any], *others: Any) -> None:
         """Store the fields of a LOADED message. Each of `described` is a `Handler.describe()`."""
-        self._described = described
         self.dispatch = Dispatch((names, in_group) for _, names, *_, in_group in described)
         self._set_plans(plans)
-        self._warnings, self.details, self.files = others
+        self.details, self.files = others
         by_queue: dict[str, list[tuple[str | None, Route]]] = {}
         for queue, names, is_async, policy, declaration, in_group in described:
             if is_async:
@@ -165,23 +197,42 @@ class Template(trio.abc.AsyncResource):
 
     @property
     def warnings(self) -> list[str]:
-        """The warnings about the code and its declarations."""
-        return [*self._warnings, *warnings_of(self.plans)]
-
-    def has_handlers(self, described: Sequence[Any]) -> bool:
-        """Return whether a runner that has imported the code itself has found the same ones."""
-        return sorted(map(repr, described)) == sorted(map(repr, self._described))
+        """The warnings about the code's declarations."""
+        return warnings_of(self.plans)
 
     @property
     def is_alive(self) -> bool:
         return self.process.poll() is None
 
-    def keep_code(self) -> None:
-        """Give new processes this template's code, because that on disk has failed to load."""
-        self._fork_request = protocol.FORK_SAVED
-        self.is_outdated = False
+    def take_process(self) -> RunnerProcess:
+        """Return a runner that waits for START, or will after its import. Raises OSError."""
+        while self._spares and self._spares[0].keeper.has_ended():
+            self._spares.popleft().close()
+        process = (
+            self._spares.popleft() if self._spares else RunnerProcess(self._fork, self.process)
+        )
+        self.prepare_spare()
+        return process
 
-    def fork(self, keepers_end: socket.socket, runners_end: socket.socket, board: int) -> ExitStack:
+    def prepare_spare(self) -> None:
+        if self.is_alive and not (self._preloads or self._spares):
+            with suppress(OSError):  # `take_process` tries again
+                self._spares.append(RunnerProcess(self._fork, self.process))
+
+    async def dismiss_spares(self) -> None:
+        """Call this before the other runners exit, whose exit functions may save newer data."""
+        with trio.move_on_after(SPARE_EXIT_S_MAX):
+            async with trio.open_nursery() as nursery:
+                while self._spares:
+                    self._dismissed.append(self._spares.popleft())
+                    nursery.start_soon(self._dismissed[-1].dismiss)
+            while self._dismissed:  # another task may have dismissed some
+                await self._dismissed[0].ended.wait()
+                self._dismissed = [each for each in self._dismissed if not each.ended.is_set()]
+
+    def _fork(
+        self, keepers_end: socket.socket, runners_end: socket.socket, board: int
+    ) -> ExitStack:
         """Request a child, and return the two sockets, to close once the template confirms them.
 
         macOS shuts down a socket that its sender closes before it has been received. Elsewhere they
@@ -195,20 +246,42 @@ class Template(trio.abc.AsyncResource):
             descriptors.append(line)
             in_transit.callback(os.close, line)
         with in_transit, suppress(OSError):
-            socket.send_fds(self._socket, [self._fork_request], descriptors)
+            socket.send_fds(self._socket, [protocol.FORK], descriptors)
             if sys.platform == "darwin":
                 return in_transit.pop_all()
         return in_transit
 
-    async def close_at_exit(self, in_transit: ExitStack) -> None:
-        """Close the sockets of `fork` if the template exits, because it then confirms nothing."""
-        with in_transit:
-            await self.process.wait()
-
     async def aclose(self) -> None:
-        """End the process. Its children continue."""
-        if self.is_alive:
-            send_signal(-self.process.pid, signal.SIGKILL)
-        self._socket.close()  # only now: it ends a hanging import, but not what that has started
-        with trio.CancelScope(shield=True):
-            await self.process.wait()
+        """End the process and its spares. The runners that pools have taken continue."""
+        try:
+            await self.dismiss_spares()
+        finally:
+            if self.is_alive:
+                send_signal(-self.process.pid, signal.SIGKILL)
+            if self._socket.fileno() >= 0:
+                os.close(self.code)
+            self._socket.close()  # only now: it ends a hanging import, but not its subprocesses
+            with trio.CancelScope(shield=True):
+                await self.process.wait()
+
+
+async def _read_description(connection: socket.socket, timeout_s: float) -> Sequence[Any]:
+    """Return the fields of LOADED from a process that imports the code. Raises NotLoaded."""
+    reader = FrameReader(protocol.FRAME_BYTES_MAX)
+    source = None
+    with trio.move_on_after(timeout_s):
+        with suppress(ConnectionError, ValueError):
+            while data := await _receive(connection):
+                for kind, *fields in reader.feed(data):
+                    if kind == protocol.LOADED:
+                        return fields
+                    if kind == protocol.REFUSED:
+                        raise NotLoaded(fields[0], None)
+                    (source,) = fields
+        raise NotLoaded("the process in which it was imported ended", source)
+    raise NotLoaded(f"did not load in {timeout_s * 1000:.0f} ms", source)
+
+
+async def _receive(connection: socket.socket) -> bytes:
+    await trio.lowlevel.wait_readable(connection)
+    return connection.recv(protocol.READ_BYTES)

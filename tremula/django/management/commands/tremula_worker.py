@@ -1,7 +1,7 @@
 """`manage.py tremula_worker`: run the project's tasks and hooks.
 
 `serve` builds a `Worker` for each selected backend and queue. Normally this process then becomes
-their supervisor. It starts child processes with the same command line, in which `take_role` never
+their supervisor. Its child processes run the same command line, in which `take_role` never
 returns. With `--threads`, under `call_command` or without `fork`, the tasks run in threads of this
 process instead, and hooks do not run.
 """
@@ -21,10 +21,12 @@ from django.utils.autoreload import get_child_arguments
 from tremula.client.api.jobs.options import ONE_BY_DEFAULT, Working
 from tremula.client.api.requesting import in_ms
 from tremula.django.backend import tremula_backends
+from tremula.django.connections import close_after_import
 from tremula.django.loading import import_task_modules
 from tremula.django.management.service import ServiceCommand, find_backend
 from tremula.django.project_hooks import imported_hooks
 from tremula.django.worker import NO_SIGNAL_NOTE, Worker, program_of, run_in_threads
+from tremula.runtime import project
 from tremula.runtime.calls.logs import log, worker_log_handler
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.supervisor.settings import (
@@ -88,6 +90,8 @@ class Command(ServiceCommand):
 
     def _supervise(self, workers: list[Worker], options: dict[str, Any]) -> None:
         # Windows cannot import these.
+        from tremula.runtime.interpreter.sockets import release_ports
+        from tremula.worker.script_main import template_command
         from tremula.worker.supervisor import supervise
         from tremula.worker.worker_site import take_role
 
@@ -97,17 +101,17 @@ class Command(ServiceCommand):
         selects_tasks = any(selection)
         program = program_of(
             workers,
-            command,
+            template_command(command),
             options["task"],
             options["hook"],
             selects_tasks=selects_tasks,
             identity=[django_settings.SETTINGS_MODULE, *prefixes, *selection],
             concurrency=options["concurrency"],
         )
-        try:
-            take_role(program)
-        except WorkerError as error:
-            raise CommandError(str(error)) from None
+        take_role(program)
+        close_after_import()
+        if os.environ.get(project.SETTINGS["preload"].variable) == "true":
+            release_ports()  # this process has loaded the project too, but runs none of it
         grace_s = (in_ms("grace", options["grace"], None) or 0) / 1000
         settings = WorkerSettings(
             concurrency=options["concurrency"],
