@@ -33,6 +33,7 @@ from tremula.runtime.runner.dispatch import Dispatch
 from tremula.runtime.runner.protocol import AttemptRequest, RouteKey
 from tremula.runtime.runner.site import Site
 from tremula.runtime.tasks.callables import is_async
+from tremula.runtime.tasks.wrong_loop import WrongLoop
 
 
 class Functions:
@@ -80,13 +81,14 @@ class Functions:
         self._held = Postponed(round(self._site.callback_retry_s * 1000)) if error else None
 
     def report_ready(self) -> None:
-        """Send READY to the supervisor, and schedule a retry of any failed callbacks."""
+        """Send READY to the supervisor, and schedule a retry of a callback if that can help."""
         errors = {
             f"{getattr(callback, '__module__', '')}:{name_of(callback)}": str(error)
             for callback, error in self._callbacks.errors.items()
         }
         self._channel.send(protocol.READY, errors, self._callbacks.before_successor)
-        if errors:
+        error = self._callbacks.error
+        if error is not None and not isinstance(error.__cause__, WrongLoop):
             threading.Thread(target=self._retry, name="tremula-start-up", daemon=True).start()
 
     def shut_down(self) -> None:
