@@ -49,6 +49,15 @@ class StoredKey(Protocol):
     def create_revision(self) -> int: ...
     @property
     def mod_revision(self) -> int: ...
+    @property
+    def expires_ms(self) -> int | None: ...
+    @property
+    def lease(self) -> int | None: ...
+
+
+def has_expiry(stored: StoredKey) -> bool:
+    """Return whether a key has a TTL or a lease."""
+    return stored.expires_ms is not None or stored.lease is not None
 
 
 class Keys(Protocol):

@@ -97,7 +97,7 @@ def put(
     ttl_ms: int | None = None,
     expected_revision: int | None = None,
     lease: SupportsIndex | str | None = None,
-    keep_ttl: bool = False,
+    keep_ttl: bool | None = None,
 ) -> Effect:
     """Write a key, optionally with a `ttl` like "1h".
 
@@ -106,6 +106,7 @@ def put(
     `expected_revision=0` requires that the key does not exist. With a `lease` (or its id, as an
     integer or in hexadecimal) instead of a `ttl`, the key is deleted when the lease ends.
     With `keep_ttl`, an existing key keeps its TTL or lease, and those two apply only to a new key.
+    `keep_ttl=False` says that a key which the function's store has read is to become permanent.
     """
     arguments: tuple[object, ...] = (
         _text("key", key),
@@ -113,8 +114,8 @@ def put(
         _number("ttl_ms", in_ms("ttl", ttl, ttl_ms), 1),
         _number("expected_revision", expected_revision, 0),
     )
-    if keep_ttl:
-        arguments += (None if lease is None else lease_id(lease), True)
+    if keep_ttl is not None:
+        arguments += (None if lease is None else lease_id(lease), bool(keep_ttl))
     elif lease is not None:  # nodes of older releases reject a fifth argument, even if it is null
         arguments += (lease_id(lease),)
     effect = Effect("put", arguments)

@@ -27,7 +27,7 @@ from hooks.configuration.python_settings import PythonSettings
 from hooks.handlers.cancellation import forward_cancellation
 from hooks.handlers.output_capture import JobLog
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.ports import Keys
+from hooks.ports import Keys, has_expiry
 from tremula.jobs.definition import Policy
 from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.api.context import Clients, HookContext, Log
@@ -240,6 +240,10 @@ class _LocalValues(LocalValues):
     def __missing__(self, key: str) -> bytes | None:
         stored = self._keys.read_key(key)
         return None if stored is None else stored.value
+
+    def expires(self, key: str) -> bool:
+        stored = self._keys.read_key(key)
+        return stored is not None and has_expiry(stored)
 
     def read_range(self, start: str, end: str, limit: int, keys_only: bool) -> Any:
         return self._keys.read_range(start, end, limit, keys_only)

@@ -56,6 +56,7 @@ from tremula.errors import TremulaError
 from tremula.jobs.definition import JobDispatcher, Policy, parse_policy
 from tremula.jobs.states import NO_TASK_NOTE
 from tremula.runtime.api.decorators import LOOP, on_shutdown
+from tremula.runtime.api import store
 from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.logs import CURRENT, log
@@ -222,6 +223,8 @@ class Worker:
             with savepoints() if self._is_inline else checked_connections():
                 signals.task_started.send(sender, task_result=result)
                 returned = task.call(*context, *result.args, **result.kwargs)
+            if postponed := store.postponement(job.usage.store):  # the task has caught it
+                raise postponed
             has_returned = True  # its work is done, and must not be repeated
             value = results.encode_value(returned)
         except (Stopped, asyncio.CancelledError, Snooze) as error:  # the job worker settles these
@@ -232,6 +235,8 @@ class Worker:
             raise
         except BaseException as error:
             _start_traceback_in_task(error, task)
+            if store.postponement(job.usage.store):  # the task has not failed
+                raise
             failure = results.format_failure(error, self.id)
             if not has_returned and job.attempt < _attempts_allowed(task, job, error):
                 log.warning("task %s failed, and will be retried", result.id, exc_info=True)

@@ -15,7 +15,7 @@ WARNING: Final = "warning"  # handler, text
 ADOPTED: Final = "adopted"  # handler
 RECALL: Final = "recall"  # handler
 WAITS: Final = "waits"  # handler, revision, token, next attempt, "retry" or "snooze", delay_ms
-VALUES: Final = "values"  # read id, a value or nil for each key; or nil, which declines the read
+VALUES: Final = "values"  # read id, a value or nil for each key, expiring keys; or read id, nil
 GAVE_UP: Final = "gave_up"  # handler, revision, error, and one of:
 DEAD, SKIPPED, KEY_RETRIED = "dead", "skipped", "key_retried"
 

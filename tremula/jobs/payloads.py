@@ -23,12 +23,6 @@ def encode_value(value: object) -> bytes:
         return value.encode()
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    if value is None:
-        hazards.report(
-            "null_value",
-            'put(key, None) stores the same bytes as the string "null", and the key still exists:'
-            " use delete(key) to remove it",
-        )
     unreadable: dict[type, Exception] = {}
     body = _as_json(value, unreadable)
     for kind, error in unreadable.items():
@@ -38,6 +32,8 @@ def encode_value(value: object) -> bytes:
 
 def report_unreadable(kind: type, error: Exception) -> None:
     """Report the hazard of storing a value that its own class rejects."""
+    if getattr(kind, "__parameters__", ()) and hasattr(kind, "__post_init__"):
+        return  # it may need the type arguments that only its reader knows
     hazards.report(
         "unreadable_value",
         f"a put stores a value that its class {kind.__name__} cannot read back, so every typed read"

@@ -224,9 +224,22 @@ class Layout:
 
     @raises_malformed
     def encode(self, value: Any) -> bytes:
-        """Return the stored form of a record's value."""
-        data = self.codec.dumps(value)
-        return data.encode() if isinstance(data, str) else data
+        """Return the stored form of a record's value. Raises HazardError if it is unreadable."""
+        dumped = self.codec.dumps(value)
+        data = dumped.encode() if isinstance(dumped, str) else dumped
+        if self.codec is not json:
+            self._read_back(value, data)
+        return data
+
+    def _read_back(self, value: Any, data: bytes) -> None:
+        from tremula.jobs.payloads import report_unreadable
+        from tremula.values.typed_json.records import is_record  # slow to import
+
+        if is_record(value):
+            try:
+                self.codec.loads(data)
+            except Exception as error:  # validators may raise anything
+                report_unreadable(type(value), error)
 
     def updated(self, old: KeyEntry | None, function: Callable[[Any], Any]) -> bytes | None:
         """Call the function of `update`, and encode its result. None leaves a record missing."""

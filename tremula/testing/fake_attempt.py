@@ -18,7 +18,7 @@ import trio
 from tremula.client import open_trio_client
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.blocking import BlockingClient
-from tremula.effects import Effect, items
+from tremula.effects import Effect
 from tremula.errors import DefiniteError
 from tremula.runtime.api.context import HookContext, Origin
 from tremula.runtime.calls.attempt import call_async, call_sync
@@ -28,6 +28,7 @@ from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
 from tremula.testing.fake_log import HOPS_EXCEEDED, NOT_SUPPORTED, WriteCause
 from tremula.testing.fake_state import FakeState
+from tremula.values.expiries import resolve_mark
 from tremula.values.read_sets import CONFLICT
 
 R = TypeVar("R")
@@ -117,7 +118,8 @@ class FakeAttempt(ABC, Generic[R]):
     def commit(self, effects: Sequence[Effect], trace: WriteCause) -> None:
         """Apply the effects of a success. The caller holds the state's lock."""
         if effects:
-            self._state.commit(items(effects), trace)
+            resolved = [[name, *resolve_mark(name, arguments)] for name, arguments in effects]
+            self._state.commit(resolved, trace)
 
     def _trace(self) -> WriteCause:
         origin = self._context.origin

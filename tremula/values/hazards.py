@@ -54,6 +54,17 @@ def report(kind: str, message: str, *, detail: str = "", only_warns: bool = Fals
         raise error
 
 
+def report_lost_expiry(key: str) -> None:
+    """Report a put that follows a read of a key with an expiry. Raises HazardError."""
+    report(
+        "lost_expiry",
+        "a put after a read would make a key permanent that has a TTL or a lease: pass"
+        " keep_ttl=True to keep that, keep_ttl=False to make the key permanent, or a new ttl or"
+        " lease",
+        detail=f"the key {key!r}",
+    )
+
+
 def refusal_behind(error: BaseException | None) -> HazardError | None:
     """Return the HazardError that an exception is, contains, or was raised for.
 

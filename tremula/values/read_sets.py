@@ -25,6 +25,7 @@ from tremula.limits.keys import (
     TRANSACTION_RANGE_KEYS_MAX,
     TRANSACTION_READS_MAX,
 )
+from tremula.values import expiries
 from tremula.values.arguments import is_count
 from tremula.values.counters import incremented, is_amount
 
@@ -160,16 +161,17 @@ def written_keys(operations: Iterable[Any]) -> list[str] | None:
     return keys
 
 
-def apply_writes(values: Values, operations: Iterable[Any]) -> bool:
-    """Update `values` as the cluster would. Return False if a new value cannot be known. Hot path.
+def apply_writes(values: Values, expiring: set[str], operations: Iterable[Any]) -> bool:
+    """Update `values`, and the set of keys with a TTL or a lease, as the cluster would. Hot path.
 
-    The key of an increment must be in `values`.
+    Return False if a new value cannot be known. The key of an increment must be in `values`.
     """
     is_known = True
     for name, arguments in operations:
         if name in _NESTED_WRITES:
             is_known = False
         elif name in KEY_WRITES:
+            expiries.apply_write(expiring, values, name, arguments)
             is_known &= _apply_write(values, name, *arguments)
     return is_known
 

@@ -75,6 +75,7 @@ class RunAttempt:
         self.started_at = runtime.now()
         self.outcome: Exception | None = None  # for the worker, once the function has unwound
         self.has_restarted = False
+        self.release_delay_ms = 0  # the longest that a postponed step has asked for
         self.step_errors: dict[str, BaseException] = {}  # of the steps that have failed for good
         self.left_steps = LeftSteps(runtime, job_id)
         self.on_stop: list[Callable[[], None]] = []

@@ -129,7 +129,7 @@ class Scheduler:
     async def _release(self) -> Suspended:
         """End the attempt without counting it. A replay continues the run."""
         await self._journal.send_notes(with_receipts=True)
-        return self._attempt.stop(Snooze())
+        return self._attempt.stop(Snooze(delay_ms=self._attempt.release_delay_ms))
 
     async def _suspend(self, waiting: list[JournaledCall]) -> Suspended:
         journal = self._journal

@@ -8,12 +8,13 @@ async workflow runs in another thread, so it gets a blocking client instead.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from tremula.effects import Effect
 from tremula.protocol import LINEARIZABLE
 from tremula.runtime.api import store
 from tremula.runtime.api.context import ClientUnavailable, HookContext, report_client_reads
+from tremula.runtime.api.postponement import PutPostponed
 from tremula.runtime.api.store import Store
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.coroutines import finish
@@ -72,10 +73,14 @@ class StepTransaction:
                 store.close(self._store)
         return self._store
 
-    def prepare(self) -> None:
-        """Check the transaction for hazards. Raises HazardError."""
+    def prepare(self, returned: list[Effect]) -> None:
+        """Check the transaction for hazards. Raises HazardError or PutPostponed."""
         if self._store is not None:
-            store.prepare(self._store)
+            store.prepare(self._store, returned)
+
+    @property
+    def postponement(self) -> PutPostponed | None:
+        return store.postponement(self._store)
 
     def close(self, returned: list[Effect]) -> list[Effect]:
         """End the transaction, and return its effects, which end with those in `returned`."""
@@ -106,19 +111,14 @@ class StepTransaction:
         return new_store(client, {} if known is None else known, is_async=False)
 
 
-class _Entry(NamedTuple):
-    value: bytes
-
-
 class _AsyncReader:
     """Reads keys over the connection that records the steps."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
 
-    async def get(self, key: str) -> _Entry | None:
-        row = await self._runtime.request("get", [key, LINEARIZABLE])
-        return None if row is None else _Entry(row[1])
+    async def get(self, key: str) -> Any:
+        return await self._runtime.request("get", [key, LINEARIZABLE])
 
     async def request(self, name: str, args: list[Any]) -> Any:
         return await self._runtime.request(name, args)
@@ -133,7 +133,7 @@ class _BlockingReader:
     def __init__(self, runtime: Runtime) -> None:
         self._reader = _AsyncReader(runtime)
 
-    def get(self, key: str) -> _Entry | None:
+    def get(self, key: str) -> Any:
         return finish(self._reader.get(key))
 
     def request(self, name: str, args: list[Any]) -> Any:

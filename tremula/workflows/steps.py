@@ -5,8 +5,8 @@ call runs the function once, and records either its result and effects, or its e
 until the retry.
 
 If `start` returns without recording anything, the attempt does not count, and runs again. That
-happens when the step's transaction has conflicted, or when the process is *tainted*: sync code was
-interrupted in it, and may have left shared connections broken.
+happens when the step's transaction has conflicted or is postponed, or when the process is
+*tainted*: sync code was interrupted in it, and may have left shared connections broken.
 
 A sync step first waits for its turn at the processor (runtimes/turns.py). It has not started then.
 """
@@ -25,6 +25,7 @@ from tremula.jobs.backoff import Backoff, Retries
 from tremula.jobs.definition import definition_of
 from tremula.jobs.options import parse_job_options
 from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
+from tremula.runtime.api import postponement
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.exceptions import GiveUp, Retry, Stopped, retry_delay_ms
 from tremula.runtime.calls import results
@@ -110,15 +111,15 @@ class StepCall(JournaledCall):
         self._context = context
         self._conflicts = 0
         self._stale_failures = 0
-        self._has_missed_turn = False
+        self._must_leave = False  # it has missed its turn, or is postponed
 
     @property
     def needs_other_process(self) -> bool:
-        """Whether the step must not start here, because the process is tainted or too busy.
+        """Whether the step must not start here: it is postponed, or the process is tainted or busy.
 
         An async step with retries may still start, unless its own run has caused the taint.
         """
-        if self._has_missed_turn:
+        if self._must_leave:
             return True
         if not self.attempt.is_process_tainted:
             return False
@@ -161,8 +162,8 @@ class StepCall(JournaledCall):
             running.turn.end()
             await self.record_cancellation()
             return False
-        self._has_missed_turn = running.turn.is_queued
-        return not (self._has_missed_turn or attempt.left_steps.are_running)
+        self._must_leave = running.turn.is_queued
+        return not (self._must_leave or attempt.left_steps.are_running)
 
     async def _start_in_turn(self, running: RunningStep) -> None:
         if self._policy.max_attempts == 1:
@@ -209,10 +210,18 @@ class StepCall(JournaledCall):
             returned = await self._call_function(number, running, transaction, output)
             has_returned = True
             result, effects = results.split(returned, self._result_type)
-            transaction.prepare()
+            transaction.prepare(effects)
             start = await output.flush()
-        except (Exception, SystemExit) as error:
+        except BaseException as error:
+            if postponement.is_stop(error):
+                raise
             transaction.close([])
+            if postponed := transaction.postponement:
+                # The scheduler releases the run once its other branches have nothing to do.
+                self._must_leave = True
+                delay_ms = postponement.report(postponed, self.attempt.runtime.now())
+                self.attempt.release_delay_ms = max(self.attempt.release_delay_ms, delay_ms)
+                return
             refusal = error if isinstance(error, WrongLoop) else refusal_behind(error)
             if refusal is not None:
                 if not await self._were_stale(transaction.reads):

@@ -19,6 +19,7 @@ from cluster.core.machine.plugins import plugins
 from pubsub.group_state.effect_unit import operations_of, replace_operations
 from tremula.limits.keys import VALUE_BYTES_MAX
 from tremula.requests import REQUESTS
+from tremula.values.expiries import resolve_mark
 from tremula.values.read_sets import CHECK, DIGEST_BYTES
 
 SINCE: Final = 14  # entry version
@@ -65,13 +66,19 @@ def is_digested(operator: str, operand: Any, version: int) -> bool:
 
 
 def _unit(unit: Any) -> Any:
-    """Convert a unit, which holds the operations that a handler returned for one event."""
+    """Convert a unit, which holds the operations that a handler returned for one event.
+
+    A put that its transaction has marked gets `keep_ttl` here, after the veto rules have seen it.
+    """
     try:
         operations = operations_of(unit)
         if not any(name in (CHECK, "txn") for name, _ in operations):
             return unit
         copy = [*unit]
-        replace_operations(copy, [[name, _arguments(name, args)] for name, args in operations])
+        logged = [[name, _arguments(name, args)] for name, args in operations]
+        if logged[0][0] == CHECK:
+            logged = [[name, resolve_mark(name, args)] for name, args in logged]
+        replace_operations(copy, logged)
     except LookupError, TypeError, ValueError:
         return unit
     return copy

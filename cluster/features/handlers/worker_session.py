@@ -216,11 +216,13 @@ class WorkerSession:
                 case [protocol.DONE | messages.HEARTBEAT, *_]:
                     raise Malformed("expected [7, id, outcome, output] or [heartbeat, stamp]")
 
-    def _send_values(self, read_id: int, keys: list[str], values: Values) -> None:
+    def _send_values(self, read_id: int, keys: list[str], found: Values) -> None:
         """Decline a read that the worker's grants do not cover. Its client then gets the error."""
-        if values is None or self._caller.is_slow or not self.port.may_read_now(keys):
+        if found is None or self._caller.is_slow or not self.port.may_read_now(keys):
             return self._send((messages.VALUES, read_id, None))
-        self._send((messages.VALUES, read_id, values), sum(map(len, filter(None, values))))
+        values, expiring = found
+        size_bytes = sum(map(len, filter(None, values)))
+        self._send((messages.VALUES, read_id, values, expiring), size_bytes)
 
     def warn_of_miss(self, miss: MissedCancel) -> None:
         """Tell the worker once that its hook has tried to cancel another handler's timer."""

@@ -18,10 +18,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from hooks.execution.events.partition import Item, PartitionWork
-from hooks.ports import Keys
+from hooks.ports import Keys, has_expiry
 from tremula.effects import Effect
 from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
-from tremula.values import read_sets
+from tremula.values import expiries, read_sets
 from tremula.values.read_sets import Range, Read
 
 _REMEMBERED_KEYS_MAX: Final = 8_192  # event keys whose last reads are remembered
@@ -53,6 +53,7 @@ class Uncommitted:
         self.has_values = False  # they are tracked only for a handler that uses the store
         self._keys = keys
         self._values: dict[str, bytes | None] = {}
+        self._expiring: set[str] = set()  # those of `_values` with a TTL or a lease
         self._last_reads: dict[str, list[_Bounds]] = {}  # by event key, the most recent last
 
     def chain_of(self, item: Item) -> Chain | None:
@@ -78,6 +79,7 @@ class Uncommitted:
     def rebuild(self, finished: Iterable[Item]) -> None:
         self.chains.clear()
         self._values.clear()
+        self._expiring.clear()
         for item in finished:
             self.add(item)
 
@@ -85,12 +87,14 @@ class Uncommitted:
         writes = [(each.name, each.arguments) for each in effects if each.name in read_sets.WRITES]
         written = read_sets.written_keys(writes)
         for name, arguments in writes:
-            if name == "increment":
-                self._load(self._values, read_sets.written_keys([(name, arguments)]) or ())
-        if not read_sets.apply_writes(self._values, writes):
+            if expiries.is_kept(name, arguments):  # its result depends on the stored key
+                keys = read_sets.written_keys([(name, arguments)]) or ()
+                self._expiring.update(self._load(self._values, keys))
+        if not read_sets.apply_writes(self._values, self._expiring, writes):
             chain.written = None
             for key in written or ():
                 self._values.pop(key, None)
+                self._expiring.discard(key)
         elif chain.written is not None:
             chain.written.update(written or ())
 
@@ -176,25 +180,35 @@ class Uncommitted:
             else:
                 predicted.update(self._written_within(start, end))
         values: dict[str, bytes | None] = {}
-        self._load(values, [*sorted(written), *sorted(predicted - written)], _VALUES_BYTES_MAX)
-        return Earlier(follows, values if values.keys() >= written else None)
+        keys = [*sorted(written), *sorted(predicted - written)]
+        expiring = self._load(values, keys, _VALUES_BYTES_MAX)
+        return Earlier(follows, values, expiring) if values.keys() >= written else Earlier(follows)
 
     def _load(
         self, values: read_sets.Values, keys: Iterable[str], bytes_max: float = float("inf")
-    ) -> None:
-        """Add the current values of keys, as far as they fit and the handler may read them."""
+    ) -> list[str]:
+        """Add the current values of keys, as far as they fit and the handler may read them.
+
+        Return those of the keys that have a TTL or a lease.
+        """
+        expiring = []
         for key in keys:
             if not self._keys.may_read_key(key):
                 continue
             if key in self._values:
                 value = self._values[key]
+                expires = key in self._expiring
             else:
                 stored = self._keys.read_key(key)
                 value = None if stored is None else stored.value
+                expires = stored is not None and has_expiry(stored)
             bytes_max -= len(key) + len(value or b"")
             if bytes_max < 0:
-                return
+                break
             values[key] = value
+            if expires:
+                expiring.append(key)
+        return expiring
 
 
 def read_set(effects: Sequence[Effect]) -> Sequence[Read] | None:

@@ -1,4 +1,4 @@
-"""A put reports unknown fields that move or get lost, and values that cannot be read back."""
+"""A put waits if unknown fields would move or get lost, and refuses an unreadable value."""
 
 import json
 from collections import deque
@@ -11,8 +11,9 @@ from uuid import uuid4
 import pytest
 from pydantic import Field, create_model
 
-from tests.tremula.values.transactions import transact
-from tremula import Store, put, txn
+from tests.tremula.values.transactions import POSTPONED, transact
+from tremula import HazardError, Store, put, txn
+from tremula.testing import FakeCluster
 
 ANN = {"holder": "ann"}
 BOB = {"holder": "bob"}
@@ -25,6 +26,12 @@ Newer = make_dataclass("Newer", [("holder", str), ("paid", bool)])
 def name() -> str:
     """A new name for a class, because each message is logged only once."""
     return f"Class{uuid4().hex}"
+
+
+@pytest.fixture(params=[True, False], ids=["strict", "not_strict"])
+def is_strict(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    monkeypatch.setenv("TREMULA_STRICT", str(request.param).lower())
+    return bool(request.param)
 
 
 def check(caplog: pytest.LogCaptureFixture, phrase: str | None) -> None:
@@ -49,15 +56,21 @@ def check(caplog: pytest.LogCaptureFixture, phrase: str | None) -> None:
     ],
 )
 def test_a_put_says_whether_it_keeps_unknown_fields(
-    change: Any, keep_unknown: Any, expected: Any, phrase: Any, name: str, caplog: Any
+    change: Any,
+    keep_unknown: Any,
+    expected: Any,
+    phrase: Any,
+    name: str,
+    is_strict: bool,
+    caplog: Any,
 ) -> None:
-    """If it does not, they are kept as far as possible."""
+    """If it does not, it is postponed. With `strict = false`, they are kept as far as possible."""
     hold = make_dataclass(name, [("holder", str)])
 
     def run(store: Store) -> None:
         store.put("k", change(store.get("k", hold)), keep_unknown=keep_unknown)
 
-    assert transact(ANN | PAID, run) == expected
+    assert transact(ANN | PAID, run) == (POSTPONED if phrase and is_strict else expected)
     check(caplog, phrase)
 
 
@@ -78,7 +91,8 @@ def test_nested_records_are_checked(change: Any, phrase: Any, name: str, caplog:
     """Moving, adding or removing one is no hazard."""
     hint = dict[str, make_dataclass(name, [("holder", str)])]
     stored = {"a": ANN | PAID, "b": BOB}
-    transact(stored, lambda store: store.put("k", change(**store.get("k", hint))))
+    found = transact(stored, lambda store: store.put("k", change(**store.get("k", hint))))
+    assert (found == POSTPONED) == bool(phrase)
     check(caplog, phrase)
 
 
@@ -91,28 +105,59 @@ def test_nested_records_are_checked(change: Any, phrase: Any, name: str, caplog:
         (lambda store, hold: store.put("to", hold, keep_unknown=False), "to", ANN, None),
         (lambda store, hold: put("to", hold), "to", ANN, "use store.put"),
         (lambda store, hold: put("k", replace(hold)), "k", ANN, "use store.put"),
+        (lambda store, hold: txn([], [put("k", hold)]), "k", ANN, "use store.put"),
         (lambda store, hold: put("k", asdict(hold)), "k", ANN, None),
     ],
 )
 def test_other_keys_and_returned_puts_are_checked(
-    write: Any, key: str, expected: Any, phrase: Any, name: str, caplog: Any
+    write: Any, key: str, expected: Any, phrase: Any, name: str, is_strict: bool, caplog: Any
 ) -> None:
     """An object takes its fields to another key only on request."""
     hold = make_dataclass(name, [("holder", str)])
-    assert transact(ANN | PAID, lambda store: write(store, store.get("k", hold)), key) == expected
+    found = transact(ANN | PAID, lambda store: write(store, store.get("k", hold)), key)
+    assert found == (POSTPONED if phrase and is_strict else expected)
     check(caplog, phrase)
 
 
 def test_keeping_needs_a_read(caplog: pytest.LogCaptureFixture) -> None:
     """A put does not read its key."""
-    transact(ANN | PAID, lambda store: store.put("k", Other("ann"), keep_unknown=True))
+    found = transact(ANN | PAID, lambda store: store.put("k", Other("ann"), keep_unknown=True))
+    assert found == POSTPONED
     check(caplog, "keeps nothing")
 
 
+def codec_of(kind: Any) -> Any:
+    return SimpleNamespace(dumps=kind.model_dump_json, loads=kind.model_validate_json)
+
+
+def test_a_codec_drops_unknown_fields_only_on_request(name: str) -> None:
+    """A hook is postponed, and a client gets an error."""
+    codec = codec_of(create_model(name, holder=(str, ...)))
+
+    def run(store: Store, **options: Any) -> None:
+        store.collection("holds").put(1, ANN | PAID)
+        holds = store.collection("holds", codec=codec)
+        holds.update(1, lambda hold: hold, **options)
+
+    assert transact(0, run) == POSTPONED
+    assert transact(0, lambda store: run(store, keep_unknown=False)) == 0
+    with FakeCluster() as cluster:
+        plain = cluster.client.collection("holds")
+        typed = cluster.client.collection("holds", codec=codec)
+        plain.put(1, ANN | PAID)
+        with pytest.raises(HazardError, match="keep_unknown=False"):
+            typed.update(1, lambda hold: hold)
+        assert plain.get(1).value == ANN | PAID
+        typed.update(1, lambda hold: hold, keep_unknown=False)
+        assert plain.get(1).value == ANN
+
+
 def put_record(store: Store, value: Any) -> None:
-    kind = type(value)
-    codec: Any = SimpleNamespace(dumps=kind.model_dump_json, loads=kind.model_validate_json)
-    store.collection("accounts", codec=codec).put(1, value)
+    store.collection("accounts", codec=codec_of(type(value))).put(1, value)
+
+
+def update_record(store: Store, value: Any) -> None:
+    store.collection("accounts", codec=codec_of(type(value))).update(1, lambda _: value)
 
 
 @pytest.mark.parametrize(
@@ -124,10 +169,11 @@ def put_record(store: Store, value: Any) -> None:
         lambda store, value: put("k", value),
         lambda store, value: txn([], [put("k", value)]),
         put_record,
+        update_record,
     ],
     ids=count(),
 )
-def test_a_value_that_its_class_rejects_is_reported(write: Any, name: str, caplog: Any) -> None:
+def test_a_value_that_its_class_rejects_is_refused(write: Any, name: str, caplog: Any) -> None:
     """The message has the class, and not the value."""
     kind = create_model(name, cents=(int, Field(ge=0)))
 
@@ -138,9 +184,9 @@ def test_a_value_that_its_class_rejects_is_reported(write: Any, name: str, caplo
 
     transact({"cents": 200}, withdraw)
     assert "cannot read back" not in caplog.text
-    transact({"cents": 100}, withdraw)
-    assert f"{name} cannot read back" in caplog.text
-    assert "-30" not in caplog.text
+    with pytest.raises(HazardError, match=f"{name} cannot read back"):
+        transact({"cents": 100}, withdraw)
+    assert "-30" not in "".join(each for each in caplog.messages if "hazard" in each)
 
 
 class Address(TypedDict):
@@ -148,14 +194,13 @@ class Address(TypedDict):
 
 
 @pytest.mark.parametrize(("hint", "item"), [(int, 0.5), (str, None), (Address, {})])
-def test_a_dataclass_is_checked_by_its_types(hint: Any, item: Any, name: str, caplog: Any) -> None:
-    """It is stored all the same."""
-    value = make_dataclass(name, [("item", hint)])(item)
-    assert transact(0, lambda store: store.put("k", value)) == {"item": item}
-    assert f"{name} cannot read back" in caplog.text
+def test_a_dataclass_is_checked_by_its_types(hint: Any, item: Any, name: str) -> None:
+    """Its constructor does not check them."""
+    with pytest.raises(HazardError, match=f"{name} cannot read back"):
+        put("k", make_dataclass(name, [("item", hint)])(item))
 
 
-def test_an_unresolved_annotation_is_named(name: str, caplog: Any) -> None:
+def test_an_unresolved_annotation_is_named(name: str) -> None:
     """No check of the value would help."""
-    put("k", make_dataclass(name, [("price", "Money")])(1))
-    assert "'Money' is not defined" in caplog.text
+    with pytest.raises(HazardError, match="'Money' is not defined"):
+        put("k", make_dataclass(name, [("price", "Money")])(1))

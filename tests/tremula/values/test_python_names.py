@@ -289,7 +289,7 @@ def test_a_holder_can_complete_an_object_or_reject_its_fallback() -> None:
         return document
 
     kind = model_with(Annotated[Document, pydantic.AfterValidator(check)])
-    assert update({"part": {"id": "a"}}, kind) == {"part": {"_id": None, "id": "a"}}
+    assert decode({"part": {"id": "a"}}, kind).part.id is None
 
 
 class Link(BaseModel):

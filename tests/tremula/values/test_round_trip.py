@@ -130,11 +130,11 @@ def test_a_time_outside_a_class_is_stored_as_in_earlier_releases(
     assert "use a dataclass to keep its zone" in caplog.text
 
 
-def test_putting_none_warns_once(caplog: pytest.LogCaptureFixture) -> None:
-    """The stored bytes and the untyped read are those of earlier releases."""
-    log_once.cache_clear()
-    assert (read(None, bytes), read(None, Any), read("null", str)) == (b"null", None, "null")
-    assert caplog.text.count("put(key, None)") == 1
+@pytest.mark.parametrize("hint", [Any, int, dict, PERIOD, MEETING | None, str | None, bytes | None])
+def test_none_is_read_as_it_was_put(hint: Any) -> None:
+    """Only a type that asks for nothing but a string or bytes gets those."""
+    assert read(None, hint) is None
+    assert (read(None, bytes), read("null", str)) == (b"null", "null")
 
 
 @pytest.mark.idle_clock

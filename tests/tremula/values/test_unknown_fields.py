@@ -4,12 +4,13 @@ import copy
 import json
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, make_dataclass, replace
+from itertools import count
 from typing import Any
 
 import pytest
 from pydantic import AliasChoices, BaseModel, Field, RootModel, computed_field, model_validator
 
-from tremula import Effect, HookContext, Store, hook, put
+from tremula import HookContext, Store, hook
 from tremula.testing import FakeCluster
 
 
@@ -31,7 +32,10 @@ B = {"sku": "b", "count": 2, "note": "B"}
 
 
 def transact(stored: object, function: Callable[[Store], object]) -> bytes:
-    """Return the value of the key "k" after a hook has called the function."""
+    """Return the value of the key "k" after a hook has called the function.
+
+    Return JSON's null if the hook was postponed.
+    """
 
     @hook("go")
     def run(context: HookContext) -> None:
@@ -40,12 +44,17 @@ def transact(stored: object, function: Callable[[Store], object]) -> bytes:
     with FakeCluster() as cluster:
         cluster.client.put("k", stored)
         cluster.client.publish("go", b"")
-        cluster.run_hooks(run)
-        return cluster.client.get("k", bytes)
+        (ran,) = cluster.run_hooks(run)
+        return cluster.client.get("k", bytes) if ran.state == "completed" else b"null"
 
 
-def update(stored: object, hint: Any, change: Callable[[Any], object] = lambda same: same) -> Any:
-    return json.loads(transact(stored, lambda store: store.put("k", change(store.get("k", hint)))))
+def update(
+    stored: object, hint: Any, change: Callable[[Any], object], *, keep_unknown: bool | None = True
+) -> Any:
+    def run(store: Store) -> None:
+        store.put("k", change(store.get("k", hint)), keep_unknown=keep_unknown)
+
+    return json.loads(transact(stored, run))
 
 
 @pytest.mark.parametrize("change", [lambda same: same, replace, copy.deepcopy])
@@ -69,18 +78,19 @@ def test_unknown_data_keeps_its_notation() -> None:
     [
         (lambda a, b: [b], "B"),
         (lambda a, b: [Line("c"), b, a], "-BA"),
-        (lambda a, b: [b, Line("c")], "B-"),
-        (lambda a, b: [a, Line("c")], "A-"),
+        (lambda a, b: [b, Line("c")], None),
+        (lambda a, b: [a, Line("c")], None),
         (lambda a, b: [replace(b), replace(a)], "BA"),
-        (lambda a, b: [replace(a, count=2), replace(b, count=3), Line("c")], "---"),
-        (lambda a, b: [Line("c", a.count), b], "-B"),
-        (lambda a, b: [replace(b, count=9)], "-"),
+        (lambda a, b: [replace(a, count=2), replace(b, count=3), Line("c")], None),
+        (lambda a, b: [Line("c", a.count), b], None),
+        (lambda a, b: [replace(b, count=9)], None),
     ],
+    ids=count(),
 )
-def test_an_item_keeps_its_own_fields(change: Any, notes: str) -> None:
-    """They do not stay at its index when the list changes."""
+def test_an_item_keeps_its_own_fields(change: Any, notes: str | None) -> None:
+    """They do not stay at its index. A new item beside a removed one may be a changed copy."""
     found = update([A, B], list[Line], lambda lines: change(*lines))
-    assert "".join(each.get("note", "-") for each in found) == notes
+    assert (found and "".join(each.get("note", "-") for each in found)) == notes
 
 
 def test_fields_move_with_their_object() -> None:
@@ -92,16 +102,16 @@ def test_fields_move_with_their_object() -> None:
 def test_members_of_a_set_keep_their_fields() -> None:
     """Its order differs from the stored one."""
     stored = [{"sku": sku, "count": 1, "note": sku} for sku in "abcdefg"]
-    assert sorted(update(stored, set[Line]), key=str) == stored
+    assert sorted(update(stored, set[Line], set), key=str) == stored
 
 
 def test_any_other_put_replaces_the_value() -> None:
-    """A later put with the class does not bring the fields back."""
+    """A later put of the object that was read must say whether the fields come back."""
     known = {"sku": "a", "count": 1}
     other = make_dataclass("Other", [("sku", str), ("count", int)])
-    assert update(A, Line, asdict) == known
-    assert update(A, Line, lambda line: other("a", 1)) == known
-    assert update(A, dict, lambda data: Line("a")) == known
+    assert update(A, Line, asdict, keep_unknown=None) == known
+    assert update(A, Line, lambda line: other("a", 1), keep_unknown=False) == known
+    assert update(A, dict, lambda data: Line("a"), keep_unknown=None) == known
     for between in (lambda store: store.delete("k"), lambda store: store.put("k", known)):
 
         def run(store: Store, between: Any = between) -> None:
@@ -109,7 +119,7 @@ def test_any_other_put_replaces_the_value() -> None:
             between(store)
             store.put("k", line)
 
-        assert json.loads(transact(A, run)) == known
+        assert json.loads(transact(A, run)) is None
 
 
 def test_two_classes_update_their_own_fields() -> None:
@@ -119,9 +129,9 @@ def test_two_classes_update_their_own_fields() -> None:
     def run(store: Store) -> None:
         store.get("k", Line)
         store.get("k", note)
-        store.put("k", Line("a", 4))
-        store.put("k", note("new"))
-        store.put("k", Line("a", 5))
+        store.put("k", Line("a", 4), keep_unknown=True)
+        store.put("k", note("new"), keep_unknown=True)
+        store.put("k", Line("a", 5), keep_unknown=True)
 
     assert json.loads(transact(A, run)) == {"sku": "a", "count": 5, "note": "new"}
 
@@ -147,7 +157,7 @@ def test_a_model_knows_its_aliases_and_what_its_validator_reads() -> None:
     stored = {"title": "ann", "initial": "a", "l": A, "age": 3}
     found = update(stored, Customer, lambda old: old.model_copy(update={"name": "bob"}, deep=True))
     assert found == {"name": "bob", "lastLine": A, "age": 3}
-    assert update({"x": found}, RootModel[dict[str, Customer]]) == {"x": found}
+    assert update({"x": found}, RootModel[dict[str, Customer]], lambda same: same) == {"x": found}
 
 
 def test_each_field_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -156,17 +166,3 @@ def test_each_field_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
     for stored in ({"a": "secret"}, {"a": 1}, {"a": 1, "b": 2}):
         transact(stored, lambda store: store.get("k", kind))
     assert [caplog.text.count(each) for each in ("'a' in Empty", "'b' in", "secret")] == [1, 1, 0]
-
-
-def test_a_returned_put_warns_that_it_drops_fields(caplog: pytest.LogCaptureFixture) -> None:
-    """The effect is encoded without the transaction."""
-
-    @hook("go")
-    def run(context: HookContext) -> Effect:
-        return put("k", context.store.get("k", Line))
-
-    with FakeCluster() as cluster:
-        cluster.client.put("k", A)
-        cluster.client.publish("go", b"")
-        cluster.run_hooks(run)
-    assert "use store.put" in caplog.text

@@ -13,7 +13,7 @@ from pydantic import AliasChoices, AliasPath, BaseModel, Field, create_model
 from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
-from tests.tremula.values.transactions import transact, update
+from tests.tremula.values.transactions import POSTPONED, rewrite, transact, update
 from tremula import HookContext, JobContext, hook, job
 from tremula.testing import FakeCluster
 from tremula.values.typed_json import decode
@@ -110,7 +110,9 @@ def test_generated_classes_keep_each_field_with_its_record(data: st.DataObject) 
         None if validator else lambda self: rearrange(self.all_members),
     )
 
-    (found,) = update({"all_members": members}, team).values()
+    # Inside a model, a record with slots counts as a new one.
+    keep_unknown = True if inner == "slots" else None
+    (found,) = update({"all_members": members}, team, keep_unknown=keep_unknown).values()
 
     def summary(members: Any) -> list[object]:
         values = members.values() if isinstance(members, dict) else members
@@ -151,7 +153,7 @@ def test_a_model_may_change_rebuild_or_reorder_its_records(functions: list[Any])
     """A serializer is followed too."""
     team = create_model("Team", members=(Annotated[list[Member], *functions], ...))
     stored = [each | {"rank": 0, "token": str(UUID(int=1))} for each in (ZOE, ANN)]
-    assert admins(update({"members": stored}, team)["members"]) == admins(stored)
+    assert admins(rewrite({"members": stored}, team)["members"]) == admins(stored)
 
 
 @pytest.mark.parametrize("kind", ["model", "dataclass"])
@@ -205,7 +207,7 @@ class Match(BaseModel):
 )
 def test_records_may_change_fields(hint: Any, stored: Any) -> None:
     """Their random defaults are no obstacle."""
-    found = update(stored, hint)
+    found = update(stored, hint, keep_unknown=True if "guest" in stored else None)
     assert admins([found["home"], found["away"]]) == admins([ZOE, ANN])
 
 
@@ -216,7 +218,7 @@ def test_an_equal_record_from_a_constructor_gets_the_fields(kind: str) -> None:
     rebuild = rearranging(lambda members: by_name([person(**dict(each)) for each in members]))
     hint = Any if kind == "model" else list[person]
     team = make_class(kind, {"members": (hint, None)}, {}, lambda self: rebuild(self.members))
-    assert update({"members": [ZOE, ANN]}, team) == {"members": [ANN, ZOE]}
+    assert rewrite({"members": [ZOE, ANN]}, team) == {"members": [ANN, ZOE]}
 
 
 def renumbering(kind: str, renumber: Any) -> Any:
@@ -227,42 +229,14 @@ def renumbering(kind: str, renumber: Any) -> Any:
 
 @pytest.mark.parametrize("kind", ["model", "dataclass"])
 @pytest.mark.parametrize("ranks", [(1, 0), (0, 2, 3), (5, 1, 7)])
-def test_numbers_move_no_field(
-    kind: str, ranks: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The function may have sorted the records or their numbers. Only `strict` differs from 0.7."""
-    stored = [{"rank": rank, "tag": rank} for rank in ranks]
-    kept = update({"rows": stored}, renumbering(kind, sorted))["rows"]
-    assert tuple(each["tag"] for each in kept) == ranks
-    assert ("lost_fields" in caplog.text) == (tuple(sorted(ranks)) != ranks)
-    monkeypatch.setenv("TREMULA_STRICT", "true")
-    found = update({"rows": stored}, renumbering(kind, sorted))["rows"]
-    if tuple(sorted(ranks)) == ranks:
-        assert found == stored
-    else:
-        assert found == [{"rank": rank} for rank in sorted(ranks)]
-        assert "separated from their record" in caplog.text
-
-
-@pytest.mark.parametrize("kind", ["model", "dataclass"])
-@pytest.mark.parametrize("ranks", [(1, 0), (2, 0), (0, 2, 3), (5, 1, 7)])
-@pytest.mark.parametrize("is_strict", [False, True])
-def test_only_strict_distrusts_places_if_nothing_is_seen_to_move(
-    kind: str,
-    ranks: Any,
-    is_strict: bool,
-    caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """0.7 kept the fields of records that only get running numbers."""
-    monkeypatch.setenv("TREMULA_STRICT", str(is_strict))
-    table = renumbering(kind, lambda ranks: range(len(ranks)))
+@pytest.mark.parametrize("renumber", [sorted, lambda ranks: range(len(ranks))])
+def test_numbers_and_places_identify_no_record(kind: str, ranks: Any, renumber: Any) -> None:
+    """The function may have sorted the records or their numbers."""
     stored = {"rows": [{"rank": rank, "tag": rank} for rank in ranks]}
-    found = transact(stored, lambda store: store.put("k", store.get("k", table), keep_unknown=True))
-    assert [each["rank"] for each in found["rows"]] == list(range(len(ranks)))
-    tags = [each.get("tag") for each in found["rows"]]
-    assert tags == [None if is_strict else rank for rank in ranks]
-    assert "separated from their record" in caplog.text
+    table = renumbering(kind, renumber)
+    assert rewrite(stored, table) == (stored if tuple(renumber(ranks)) == ranks else POSTPONED)
+    dropped = update(stored, table, keep_unknown=False)
+    assert dropped == update(dropped, table) == {"rows": [{"rank": n} for n in renumber(ranks)]}
 
 
 def lowered(rows: list[Any]) -> list[Any]:
@@ -296,7 +270,6 @@ def with_ann(rows: list[Any]) -> list[Any]:
             "Zoe Bob",
             lambda rows: [*lowered([r for r in rows if r["name"]]), {"name": "", "rank": 0}],
         ),
-        ("row row row", numbered),
         ("ann Bob cy", lambda rows: ordered(lowered(with_ann(rows)))),
         ("Zoe ann Bob", lambda rows: ordered(lowered(with_ann(rows)))),
         ("Zoe Ann ANN", lambda rows: ordered(lowered(rows))),
@@ -319,7 +292,7 @@ def test_a_function_may_construct_changed_records(kind: str, names: str, change:
         hint = Annotated[list[member], pydantic.BeforeValidator(from_data)]
         team = create_model("Team", members=(hint, ...))
     stored = [{"name": name, "rank": 1, "tag": tag} for tag, name in enumerate(names.split())]
-    assert update({"members": stored}, team) == {"members": change(stored)}
+    assert rewrite({"members": stored}, team) == {"members": change(stored)}
 
 
 @pytest.mark.parametrize("swap", [list, by_name])
@@ -336,7 +309,7 @@ def test_constructed_records_may_be_nested_or_change_fields(swap: Any) -> None:
 
     match = make_class("model", {"home": (side, ...), "away": (side, ...)}, {}, rebuild)
     members = {"members": [ZOE, ANN]}
-    found = update({"home": ZOE | members, "away": ANN | members}, match)
+    found = rewrite({"home": ZOE | members, "away": ANN | members}, match)
     for records in (found.values(), found["home"]["members"], found["away"]["members"]):
         assert admins(records) == {"ZOE": True, "ANN": False}
 
@@ -351,7 +324,7 @@ def test_a_generic_dataclass_may_construct_records() -> None:
         def __post_init__(self: Any) -> None:
             self.items[:] = [Member(name=each.name.upper()) for each in self.items]
 
-    found = update({"items": [ZOE, ANN]}, Page[Member])
+    found = rewrite({"items": [ZOE, ANN]}, Page[Member])
     assert admins(found["items"]) == {"ZOE": True, "ANN": False}
 
 
@@ -360,12 +333,13 @@ def test_items_with_the_same_repr_are_not_equal() -> None:
     person = create_model("Person", name=(str, Field(repr=False)))
 
     def run(store: Any) -> None:
-        store.put("k", [each.model_copy() for each in by_name(store.get("k", list[person]))])
+        copies = [each.model_copy() for each in by_name(store.get("k", list[person]))]
+        store.put("k", copies, keep_unknown=True)
 
     assert transact([ZOE, ANN], run) == [ANN, ZOE]
 
 
-def test_a_changed_and_rebuilt_record_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_changed_and_rebuilt_record_needs_keep_unknown() -> None:
     """It gets the fields like a copy, even with a random default."""
 
     def shout(self: Any) -> None:
@@ -375,9 +349,9 @@ def test_a_changed_and_rebuilt_record_is_reported(caplog: pytest.LogCaptureFixtu
 
     for kind in ("model", "dataclass"):
         team = make_class(kind, {"members": (list[Member], None)}, {}, shout)
-        found = update({"members": [ZOE, ANN]}, team)
+        assert update({"members": [ZOE, ANN]}, team) == POSTPONED
+        found = rewrite({"members": [ZOE, ANN]}, team)
         assert admins(found["members"]) == {"ZOE": True, "ANN": False}
-    assert "a validator may have replaced" in caplog.text
 
 
 @pytest.mark.parametrize("kind", KINDS[2:])

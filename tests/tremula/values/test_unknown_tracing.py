@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import pytest
 from pydantic import AfterValidator, BaseModel, create_model, field_serializer, model_validator
 
-from tests.tremula.values.transactions import transact, update
+from tests.tremula.values.transactions import POSTPONED, rewrite, transact, update
 from tremula import Store
 
 
@@ -77,7 +77,7 @@ def test_a_function_gets_only_the_whole_list(team: Any) -> None:
     """Its side effects must not happen for invented values, or once for each record."""
     recorder = Recorder()
     names = [f"N{number}" for number in range(200)]
-    found = update(tagged(*names), team(lambda all: by_name(recorder.lowered(all))))
+    found = rewrite(tagged(*names), team(lambda all: by_name(recorder.lowered(all))))
     assert found["members"] == tagged(*sorted(map(str.lower, names)))["members"]
     assert set(recorder.sizes) == {200}
     assert len(recorder.sizes) <= 4  # as in 0.7
@@ -93,7 +93,7 @@ def test_changes_after_the_get_move_no_field(team: Any) -> None:
         value: Any = store.get("k", hint)
         value.members[0].cells.append(value.members[1].cells.pop())
         value.members.reverse()
-        store.put("k", value)
+        store.put("k", value, keep_unknown=True)
 
     found = transact({"members": [{"cells": [], "tag": 0}, {"cells": ["x"], "tag": 1}]}, run)
     assert found["members"] == [{"cells": [], "tag": 1}, {"cells": ["x"], "tag": 0}]
@@ -104,24 +104,19 @@ def test_records_may_come_from_plain_data(order: Any) -> None:
     """`__post_init__` overwrites the very list that was parsed."""
     team = dataclass(lambda all: order([Member.model_validate(each) for each in all]), list)
     expected = tagged("Zoe", "Ann") if order is list else tagged("Ann", "Zoe")
-    assert update(tagged("Zoe", "Ann"), team) == expected
+    assert rewrite(tagged("Zoe", "Ann"), team) == expected
 
 
-def test_records_of_another_class_get_the_fields_in_their_places(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    """As in 0.7, those include the fields of the former class."""
+def test_records_of_another_class_get_no_fields() -> None:
+    """They only have the places of the stored ones."""
     team = dataclass(lambda all: [Seat(number=n) for n in range(len(all))], list[Member | Seat])
-    stored = tagged("Zoe", "Ann")
-    seats = [each | {"number": number} for number, each in enumerate(stored["members"])]
-    assert update(stored, team) == {"members": seats}
-    assert "separated from their record" in caplog.text
+    assert rewrite(tagged("Zoe", "Ann"), team) == POSTPONED
 
 
 def test_a_placeholder_gets_no_fields(caplog: pytest.LogCaptureFixture) -> None:
     """The list has another length."""
     team = model(lambda all: [m for m in all if m.name.islower()] or [Member(name="guest")])
-    assert "tag" not in str(update(tagged("Zoe", "Ann"), team))
+    assert rewrite(tagged("Zoe", "Ann"), team) == POSTPONED
     assert "separated from their record" in caplog.text
 
 
@@ -136,16 +131,16 @@ class Order(BaseModel):
 def test_a_copy_in_another_field_takes_nothing_from_its_original() -> None:
     """Both equal the one stored object."""
     stored = {"shipping": {"name": "Zoe", "tag": 1}}
-    assert update(stored, Order) == stored | {"billing": {"name": "Zoe"}}
+    assert rewrite(stored, Order) == stored | {"billing": {"name": "Zoe"}}
 
 
 def test_a_list_may_mix_objects_with_their_short_form() -> None:
-    """The strings count towards its length."""
+    """A string has no unknown fields."""
     team = model(
-        lambda all: [Member(name=getattr(each, "name", each)[:2]) for each in all],
+        lambda all: [Member(name=getattr(each, "name", each).lower()) for each in all],
         list[Member | str],
     )
-    found = update({"members": [*tagged("Zoe", "Ann")["members"], "Cy"]}, team)
+    found = rewrite({"members": [*tagged("Zoe", "Ann")["members"], "Cy"]}, team)
     assert [each.get("tag") for each in found["members"]] == ["zoe", "ann", None]
 
 
@@ -161,7 +156,7 @@ def test_records_may_move_between_lists() -> None:
             self.active = by_name(lowered([m for m in self.active if m.name != "Cy"]))
 
     active = [{"name": name, "tag": tag} for tag, name in enumerate(["Zoe", "Cy", "Ann"])]
-    found = update({"active": active, "former": [{"name": "Zoe", "tag": 3}]}, Club)
+    found = rewrite({"active": active, "former": [{"name": "Zoe", "tag": 3}]}, Club)
     assert [[each["tag"] for each in members] for members in found.values()] == [[2, 0], [1, 3]]
 
 
@@ -174,21 +169,20 @@ class Reading(BaseModel):
         return f"{price:.2f}"
 
 
-def test_times_and_decimals_may_change_their_notation(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """They still identify their records, so `strict` drops nothing."""
-    monkeypatch.setenv("TREMULA_STRICT", "true")
+def test_times_and_decimals_may_change_their_notation() -> None:
+    """They still identify their records."""
     stored = [{"at": f"2026-01-0{day}T00:00:00Z", "price": 5, "tag": day} for day in (7, 4)]
     team = model(
         lambda all: [Reading(**dict(each)) for each in sorted(all, key=str)], list[Reading]
     )
-    assert [each["tag"] for each in update({"members": stored}, team)["members"]] == [4, 7]
-    assert "lost_fields" not in caplog.text
+    assert [each["tag"] for each in rewrite({"members": stored}, team)["members"]] == [4, 7]
 
 
-def test_a_copy_does_not_hide_a_later_loss(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_copy_does_not_hide_a_later_loss(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A function logs each kind of hazard only once."""
+    monkeypatch.setenv("TREMULA_STRICT", "false")
 
     def run(store: Store) -> None:
         store.put("k", store.get("k", model(lowered)))
@@ -213,7 +207,8 @@ def rebuilt(rows: Any, change: Any) -> Any:
         }
 
     hint = list[row] if isinstance(rows, list) else dict[str, row]
-    return update({"members": rows}, model(rebuild, hint))["members"]
+    found = rewrite({"members": rows}, model(rebuild, hint))
+    return found if found == POSTPONED else found["members"]
 
 
 def rows_of(names: str, *values: tuple[Any, ...]) -> list[dict[str, Any]]:
@@ -235,21 +230,12 @@ def deriving(name: str, *values: Any) -> Any:
 @pytest.mark.parametrize(
     ("rows", "change"),
     [
-        (rows_of("id role", (1, "backup"), (2, "primary")), deriving("role", "primary", "backup")),
-        (rows_of("id step", (1, "active"), (2, "todo")), deriving("step", "done", "active")),
-        (rows_of("id main", (1, True), (2, False)), deriving("main", False, True)),
         (rows_of("id name", (2, "zoe"), (5, "ann")), sorted_by("name", 1)),
         (rows_of("id price", (2, 10), (1, 30)), sorted_by("id")),
         (rows_of("kind xy", ("shop", [9, 9]), ("shop", [1, 2])), sorted_by("xy")),
         (rows_of("route", (["LHR", "JFK"],), (["JFK", "LHR"],)), sorted_by("route")),
         (rows_of("lines", ([{"product": 77}],), ([{"product": 31}],)), sorted_by("lines")),
         (rows_of("id _id", ("zoe", "65f1"), ("ann", "77ab")), sorted_by("id")),
-        (
-            {"zoe": {"role": "owner", "tag": 0}, "ann": {"role": "member", "tag": 1}},
-            lambda rows: {
-                k: v | {"role": "owner" if k == "ann" else "member"} for k, v in rows.items()
-            },
-        ),
         (
             {"Zoe": {"role": "dev", "tag": 0}, "Ann": {"role": "dev", "tag": 1}},
             lambda rows: {key.lower(): rows[key] for key in sorted(rows)},
@@ -261,13 +247,22 @@ def deriving(name: str, *values: Any) -> Any:
     ],
 )
 def test_rebuilt_records_get_what_plain_data_would_keep(rows: Any, change: Any) -> None:
-    """A derived field moves nothing, while lists, keys and names identify records."""
+    """Lists, keys and names identify records."""
     assert rebuilt(rows, change) == change(rows)
 
 
 @pytest.mark.parametrize(
     ("rows", "change"),
     [
+        (rows_of("id role", (1, "backup"), (2, "primary")), deriving("role", "primary", "backup")),
+        (rows_of("id step", (1, "active"), (2, "todo")), deriving("step", "done", "active")),
+        (rows_of("id main", (1, True), (2, False)), deriving("main", False, True)),
+        (
+            {"zoe": {"role": "owner", "tag": 0}, "ann": {"role": "member", "tag": 1}},
+            lambda rows: {
+                k: v | {"role": "owner" if k == "ann" else "member"} for k, v in rows.items()
+            },
+        ),
         (rows_of("title", ("Step 2",), ("Step 1",)), deriving("title", "Step 1", "Step 2")),
         (rows_of("option", ("B",), ("A",)), deriving("option", "A", "B")),
         (rows_of("id role", (1, "leader"), (2, "backup")), deriving("role", "backup", "leader")),
@@ -290,14 +285,9 @@ def test_rebuilt_records_get_what_plain_data_would_keep(rows: Any, change: Any) 
         ),
     ],
 )
-def test_derived_values_that_look_sorted_keep_the_result_of_the_last_release(
-    rows: Any, change: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A function that sorts and renumbers returns the same, so `strict` makes no guess."""
-    assert rebuilt(rows, change) == change(rows)
-    assert "hazard lost_fields" in caplog.text
-    monkeypatch.setenv("TREMULA_STRICT", "true")
-    assert "tag" not in str(rebuilt(rows, change))
+def test_derived_values_that_look_sorted_identify_no_record(rows: Any, change: Any) -> None:
+    """A function that sorts and renumbers returns the same."""
+    assert rebuilt(rows, change) == POSTPONED
 
 
 @pytest.mark.parametrize(
@@ -308,25 +298,21 @@ def test_derived_values_that_look_sorted_keep_the_result_of_the_last_release(
         ((1, 2, 3), lambda rows: [each for each in rows if each["id"] != 1]),
     ],
 )
-def test_a_string_that_a_position_gives_identifies_no_record(
-    ids: Any, select: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_string_that_a_position_gives_identifies_no_record(ids: Any, select: Any) -> None:
     """The ids contradict it."""
-    monkeypatch.setenv("TREMULA_STRICT", "true")
     roles = ["primary", "backup", "spare"]
 
     def change(rows: list[Any]) -> list[Any]:
         return [each | {"role": role} for each, role in zip(select(rows), roles, strict=False)]
 
-    assert "tag" not in str(rebuilt(rows_of("id role", *zip(ids, roles, strict=False)), change))
-    assert "hazard lost_fields" in caplog.text
+    assert rebuilt(rows_of("id role", *zip(ids, roles, strict=False)), change) == POSTPONED
 
 
 def test_lists_in_a_list_may_be_sorted() -> None:
     """Their positions say nothing."""
     team = model(lambda all: sorted(map(lowered, all), key=str), list[list[Member]])
     rows = [tagged("Zoe", "Max")["members"], tagged("Ann", "Bob")["members"]]
-    found = update({"members": rows}, team)["members"]
+    found = rewrite({"members": rows}, team)["members"]
     assert found == [tagged("ann", "bob")["members"], tagged("zoe", "max")["members"]]
 
 

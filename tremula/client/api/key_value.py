@@ -39,7 +39,7 @@ class KeyValue(Requesting):
         """
         effect = effects.put(
             key, value, ttl=ttl, ttl_ms=ttl_ms, expected_revision=expected_revision, lease=lease,
-            keep_ttl=keep_ttl,
+            keep_ttl=keep_ttl or None,
         )  # fmt: skip
         return int(await self.request(*effect, **wait))
 

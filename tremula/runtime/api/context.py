@@ -181,6 +181,8 @@ class HookContext:
                 self._ordered_client if values is None else self._plain_client,
                 {} if values is None else values,
                 is_async=self.scope is not None or ON_ASYNCIO.get(),
+                expiring=self.earlier.expiring,
+                is_for_rule=self.delivery.is_proposed,
                 on_writes=self._check_client_reads,
                 reader=self._read_keys if has_reader else None,
             )

@@ -13,8 +13,8 @@ from queue import SimpleQueue
 from tremula.lazy_imports import trio
 from tremula.runtime.tasks.callables import await_future
 
-Values = Sequence[bytes | None] | None
-"""The value of each key, or None if the read is declined."""
+Values = tuple[Sequence[bytes | None], Sequence[str]] | None
+"""The value of each key, and the keys with a TTL or a lease. None if the read is declined."""
 OnValues = Callable[[Values], None]
 KeyReader = Callable[[Sequence[str], bool, OnValues], None]
 """Gets keys, whether the node's own state may serve them, and a function to call exactly once."""

@@ -8,6 +8,9 @@ A read combines three layers, of which the first wins: this attempt's writes, th
 and a request to the cluster. Known values come with the attempt, and include what earlier events of
 the same key have written but not committed yet.
 
+The store also learns which of those keys have a TTL or a lease, because a put that follows a read
+must say what becomes of it.
+
 Reads are written once, as coroutines. For a sync function they never suspend, and `finish` runs
 them without an event loop.
 """
@@ -15,8 +18,19 @@ them without an event loop.
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, SupportsIndex, TypeVar, overload
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Final, SupportsIndex, TypeVar, cast, overload
 
 from tremula import effects
 from tremula.effects import Effect
@@ -28,11 +42,12 @@ from tremula.limits.keys import (
 from tremula.protocol import LINEARIZABLE, range_within
 from tremula.runtime.api.earlier import LocalValues
 from tremula.runtime.api.key_reader import Values
+from tremula.runtime.api.postponement import PutPostponed
 from tremula.runtime.api.stored_values import StoredValues
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.clock import current_clock
 from tremula.runtime.tasks.coroutines import finish
-from tremula.values import read_sets
+from tremula.values import expiries, hazards, read_sets
 from tremula.values.arguments import is_count
 from tremula.values.counters import incremented
 from tremula.values.read_sets import Range, overlaid, successor
@@ -74,18 +89,25 @@ class Store:
         known: Mapping[str, bytes | None],
         *,
         is_async: bool,
+        expiring: Collection[str] = (),
+        is_for_rule: bool = False,
         on_writes: Callable[[], None] | None = None,
         clock: Callable[[], float] | None = None,
         reader: Callable[[Sequence[str]], Awaitable[Values]] | None = None,
     ) -> None:
         """`known` has current values, which save a request to the cluster.
 
+        `expiring` has those of their keys with a TTL or a lease. A series passes a set, which also
+        gets the fetched ones. The put of a veto rule only rewrites the value of another write.
         `on_writes` is called at the end if the store has any. `clock` times the transaction.
         `reader` reads keys more cheaply than the client, unless it returns None.
         """
         self._client = client
         self._reader = reader
         self._known = known
+        self._expiring = expiring if isinstance(expiring, set) else set(expiring)
+        self._is_for_rule = is_for_rule
+        self._got: set[str] = set()  # the keys whose values the function has got
         self._is_async = is_async
         self._clock = clock or current_clock()
         self._began = self._clock()
@@ -98,7 +120,7 @@ class Store:
         self._writes: list[Effect] = []
         self._on_writes = on_writes
         self._fetches = 0
-        self._values = StoredValues()
+        self._values = StoredValues(can_postpone=True)
         self._has_known_read = False
         self._is_closed = False
 
@@ -114,6 +136,7 @@ class Store:
         """
         self._check_open()
         effects._text("key", key)  # validates it
+        self._got.add(key)
         must_fetch = not self._is_overwritten(key) and not self._read_known(key)
         if self._is_async:
             return self._get_async(key, type, must_fetch)
@@ -211,19 +234,23 @@ class Store:
         *,
         ttl: Duration | None = None,
         lease: SupportsIndex | str | None = None,
-        keep_ttl: bool = False,
+        keep_ttl: bool | None = None,
         keep_unknown: bool | None = None,
     ) -> None:
         """Write a key. Bytes are stored unchanged, a string as UTF-8, and other values as JSON.
 
-        With `keep_ttl`, an existing key keeps its TTL or lease, and `ttl` or `lease` applies only
-        to a new key.
+        After a read of a key with a TTL or a lease, say what becomes of it: pass a new `ttl` or
+        `lease`, `keep_ttl=True` to keep it, or `keep_ttl=False` to make the key permanent.
+        With `keep_ttl=True`, `ttl` or `lease` applies only to a new key.
 
         `keep_unknown` says whether to keep the stored fields that the class of an earlier `get`
-        does not declare. By default they are kept, with a warning if another object gets them.
+        does not declare. By default, the objects that were read keep them. If another object would
+        get them, or they would be lost, the event, job or step is postponed.
         """
         value = self._values.to_put(key, value, keep_unknown)
-        return self._write(effects.put(key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl))
+        effect = effects.put(key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
+        self._check_expiry(effect.arguments, self._writes)
+        return self._write(effect)
 
     def delete(self, key: str) -> None:
         """Delete a key, if it exists."""
@@ -248,6 +275,27 @@ class Store:
         if not has_read(self, key):
             self._unseen.add(key)
 
+    def _check_expiry(self, put: Sequence[Any], earlier: Iterable[Effect]) -> None:
+        """Report a put that silently ends the expiry of a key which the function has got."""
+        key = put[0]
+        if key not in self._got or self._is_for_rule or not expiries.is_unstated(put):
+            return
+        expiring = self._expiring & {key}
+        if writes := [(each.name, each.arguments) for each in earlier if key in each.arguments[:1]]:
+            values = {key: self._reads.get(key, self._in_ranges.get(key))}
+            read_sets.apply_writes(values, expiring, writes)
+        if expiring:
+            hazards.report_lost_expiry(key)
+
+    def _note_row(self, row: Sequence[Any]) -> bytes:
+        """Return the value of a key that was fetched, and note whether it expires."""
+        key = row[0]
+        if key not in self._known:  # whose state may be newer
+            self._expiring.discard(key)
+            if expiries.is_in_row(row):
+                self._expiring.add(key)
+        return bytes(row[1] or b"")
+
     # The next two have the types that a sync function sees. `AsyncStore` declares the others.
 
     def _write(self, effect: Effect) -> None:
@@ -269,25 +317,36 @@ class Store:
 
     async def _fetch_key(self, key: str) -> None:
         self._fetches += 1
-        values = self._reader and await self._reader((key,))
-        value = values[0] if values else _value_of(await self._fetch(self._client().get, key))
-        self._record_read(key, value)
+        if not await self._fetch_cheaply((key,)):
+            row = await self._fetch(self._client().get, key)
+            self._record_read(key, None if row is None else self._note_row(row))
+
+    async def _fetch_cheaply(self, keys: Sequence[str]) -> bool:
+        """Read keys with the reader, and return whether that was possible."""
+        found = await self._reader(keys) if self._reader else None
+        if found is None:
+            return False
+        values, expiring = found
+        self._expiring.difference_update(keys)
+        self._expiring.update(expiring)
+        for key, value in zip(keys, values, strict=True):
+            self._record_read(key, value)
+        return True
 
     async def _read_keys(self, keys: Iterable[str]) -> dict[str, bytes]:
         """Return the current values of those keys that exist."""
         self._check_open()
         keys = dict.fromkeys(keys)
+        self._got.update(keys)
         missing = [key for key in keys if not (self._is_overwritten(key) or self._read_known(key))]
         if missing:
             self._check_read_count(len(missing))
             self._fetches += len(missing)
-            values = self._reader and await self._reader(missing)
-            if not values:
+            if not await self._fetch_cheaply(missing):
                 arguments = [[key, LINEARIZABLE] for key in missing]
                 rows = await self._fetch(self._client()._request_all, "get", arguments)
-                values = [None if row is None else bytes(row[1]) for row in rows]
-            for key, value in zip(missing, values, strict=True):
-                self._record_read(key, value)
+                for key, row in zip(missing, rows, strict=True):
+                    self._record_read(key, None if row is None else self._note_row(row))
         return {key: value for key in keys if (value := self._current(key)) is not None}
 
     async def _read_range(
@@ -326,6 +385,7 @@ class Store:
         if keys_only:
             return dict.fromkeys(keys, b"")
         self._in_ranges |= found
+        self._got.update(keys)
         written = self._written_keys()
         return {
             key: self._after_writes(key, found.get(key)) or b"" if key in written else found[key]
@@ -346,7 +406,7 @@ class Store:
             self._fetches += 1
             arguments = [start, end, min(limit, TRANSACTION_RANGE_KEYS_MAX), None, keys_only]
             rows, more, _ = await self._fetch(self._client().request, "range", arguments)
-        return {row[0]: bytes(row[1] or b"") for row in rows}, more
+        return {row[0]: self._note_row(row) for row in rows}, more
 
     def _written_keys(self) -> dict[str, bytes | None]:
         """Return the keys that this attempt has written, with None for those that it deleted."""
@@ -371,6 +431,8 @@ class Store:
             except KeyError:
                 return False
             self._has_known_read = True
+            if key not in self._known and cast(LocalValues, self._known).expires(key):
+                self._expiring.add(key)
         return True
 
     def _record_read(self, key: str, value: bytes | None) -> None:
@@ -414,7 +476,6 @@ def close(store: Store, returned: tuple[Effect, ...] = ()) -> tuple[Effect, ...]
     if store._is_closed:
         return returned
     store._is_closed = True
-    store._values.check_returned(returned)
     writes = (*store._writes, *returned)
     # Without writes, a single response is a consistent snapshot, and needs no check.
     is_serializable = not writes and store._fetches == 1 and not store._has_known_read
@@ -422,14 +483,52 @@ def close(store: Store, returned: tuple[Effect, ...] = ()) -> tuple[Effect, ...]
         return writes
     took_ms = int(1000 * (store._clock() - store._began))
     check = Effect(read_sets.CHECK, (reads_of(store), read_sets.reservation_ms(took_ms)))
-    return (check, *writes)
+    return (check, *_with_marks(store, writes))
 
 
-def prepare(store: Store) -> list[Effect]:
-    """Call `on_writes`, which may refuse the transaction, and return its writes."""
+def _with_marks(store: Store, writes: Iterable[Effect]) -> Iterator[Effect]:
+    """Mark the puts that must keep an expiry which was added after the read. Hot path."""
+    settled: set[object] = set(store._expiring)
+    for write in writes:
+        key: Any = write.arguments[0] if write.name in ("put", "delete") else None
+        was_found = store._reads.get(key) is not None or key in store._in_ranges
+        if was_found and key not in settled:
+            if write.name == "put" and expiries.is_unstated(write.arguments):
+                write = Effect("put", expiries.marked(write.arguments))
+            elif not expiries.is_kept(write.name, write.arguments):
+                settled.add(key)
+        yield write
+
+
+def prepare(store: Store, returned: Sequence[Effect] = ()) -> list[Effect]:
+    """Check the transaction and the function's other effects, and return the store's writes.
+
+    Raises HazardError or PutPostponed.
+    """
+    if postponed := postponement(store):
+        raise postponed
     if store._writes and store._on_writes is not None:
         store._on_writes()
+    for number, effect in enumerate(() if store._is_for_rule else returned):
+        for put in _puts_in(effect.name, effect.arguments):
+            store._values.check_returned(put[0], put[1], getattr(effect, "_unencoded", None))
+            store._check_expiry(put, chain(store._writes, islice(returned, number)))
     return store._writes
+
+
+def postponement(store: Store | None) -> PutPostponed | None:
+    """Return why an attempt is postponed, however its function has ended."""
+    return None if store is None else store._values.postponed
+
+
+def _puts_in(name: object, arguments: Sequence[Any]) -> Iterator[Sequence[Any]]:
+    """Yield the arguments of each put that an effect may apply."""
+    match name, arguments:
+        case "put", [str(), _, *_]:
+            yield arguments
+        case ("batch", [*branches]) | ("txn", [_, *branches]):
+            for item in chain.from_iterable(filter(None, branches[:2])):
+                yield from _puts_in(item[0], item[1:]) if item else ()
 
 
 def has_read(store: Store, key: str) -> bool:
@@ -450,7 +549,3 @@ def reads_of(store: Store) -> list[read_sets.Read]:
     for start, found in store._ranges:
         reads.append([start, [*found]])
     return reads
-
-
-def _value_of(entry: Any) -> bytes | None:
-    return None if entry is None else bytes(entry.value)

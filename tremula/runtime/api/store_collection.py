@@ -7,23 +7,27 @@ attempt's `Store`, so that they commit together with the event or job.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from tremula import effects
 from tremula.effects import Effect
-from tremula.jobs.payloads import report_unreadable
 from tremula.records.indexes import KeyEntry, Layout, Record, UniqueViolation
 from tremula.records.tuples import Key, Subspace
+from tremula.runtime.api.stored_values import StoredValues
 from tremula.values.read_sets import successor
 from tremula.values.typed_json.changes import warn_once
-from tremula.values.typed_json.records import is_record
 
 T = TypeVar("T")
 
 
 class _Store(Protocol):
+    _got: set[str]
+    _writes: list[Effect]
+    _values: StoredValues
+
+    def _check_expiry(self, put: Sequence[Any], earlier: Iterable[Effect]) -> None: ...
     def _run(self, read: Coroutine[Any, Any, T]) -> T: ...
     def _write(self, effect: Effect) -> None: ...
     def _note_overwrite(self, key: str) -> None: ...
@@ -77,25 +81,38 @@ class StoreCollection:
         """Return a record, or None."""
         return self._store._run(self._get(record_id))
 
-    def put(self, record_id: Key, value: Any) -> None:
-        """Write a record. Raises UniqueViolation, and then writes nothing."""
+    def put(
+        self, record_id: Key, value: Any, *, keep_ttl: bool | None = None, keep_unknown: bool = True
+    ) -> None:
+        """Write a record. Raises UniqueViolation, and then writes nothing.
+
+        After a read of the record, the options are those of `update`.
+        """
         data = self._layout.encode(value)
-        if is_record(value):
-            try:
-                self._layout.codec.loads(data)
-            except Exception as error:  # validators may raise anything
-                report_unreadable(type(value), error)
-        return self._store._run(self._overwrite(record_id, data))
+        return self._store._run(self._overwrite(record_id, data, keep_ttl, keep_unknown))
 
     def delete(self, record_id: Key) -> None:
         """Delete a record, if it exists."""
-        return self._store._run(self._overwrite(record_id, None))
+        return self._store._run(self._overwrite(record_id, None, None, keep_unknown=False))
 
-    def update(self, record_id: Key, function: Callable[[Any], Any]) -> Record | None:
-        """Replace a record's value, or None, with `function(value)`. Return the new record."""
+    def update(
+        self,
+        record_id: Key,
+        function: Callable[[Any], Any],
+        *,
+        keep_ttl: bool | None = None,
+        keep_unknown: bool = True,
+    ) -> Record | None:
+        """Replace a record's value, or None, with `function(value)`. Return the new record.
+
+        If its key has a TTL or a lease, `keep_ttl` must say whether to keep that. If the codec
+        would drop fields that its class does not know, the event, job or step is postponed, unless
+        you pass `keep_unknown=False`.
+        """
 
         async def update() -> Record | None:
-            await self._write(record_id, lambda old: self._layout.updated(old, function))
+            change = partial(self._layout.updated, function=function)
+            await self._write(record_id, change, keep_ttl, keep_unknown, was_got=True)
             return await self._get(record_id)
 
         return self._store._run(update())
@@ -126,12 +143,22 @@ class StoreCollection:
         found = await _Operation(self._store, self._layout).get(key)
         return self._layout.record(found[key]) if found else None
 
-    async def _overwrite(self, record_id: Key, data: bytes | None) -> None:
-        self._store._note_overwrite(self.records.pack(record_id))
-        await self._write(record_id, lambda _: data)
+    async def _overwrite(
+        self, record_id: Key, data: bytes | None, keep_ttl: bool | None, keep_unknown: bool
+    ) -> None:
+        key = self.records.pack(record_id)
+        self._store._note_overwrite(key)
+        was_got = key in self._store._got
+        await self._write(record_id, lambda _: data, keep_ttl, keep_unknown, was_got=was_got)
 
     async def _write(
-        self, record_id: Key, change: Callable[[KeyEntry | None], bytes | None]
+        self,
+        record_id: Key,
+        change: Callable[[KeyEntry | None], bytes | None],
+        keep_ttl: bool | None,
+        keep_unknown: bool,
+        *,
+        was_got: bool,
     ) -> None:
         layout = self._layout
         key = self.records.pack(record_id)
@@ -149,9 +176,13 @@ class StoreCollection:
             warn_once(warning)
         if violations:
             raise UniqueViolation.listing(violations)
-        for effect in operation.writes:
+        write = effects.delete(key) if data is None else effects.put(key, data, keep_ttl=keep_ttl)
+        if was_got and old is not None and data is not None:
+            if keep_unknown:
+                self._store._values.check_encoded(layout.codec, old.value, data)
+            self._store._check_expiry(write.arguments, self._store._writes)
+        for effect in (*operation.writes, write):
             self._store._write(effect)
-        self._store._write(effects.delete(key) if data is None else effects.put(key, data))
 
     async def _scan(
         self, name: str | None, bounds: tuple[str, str], limit: int | None

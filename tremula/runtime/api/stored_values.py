@@ -2,8 +2,8 @@
 
 During a deploy, old code may read `{"name": ..., "email": ...}` into a class that has only `name`,
 and write it back. That would lose `email`. So `decode` remembers the unknown fields of a read,
-and `to_put` adds them again if the key is written with the same class. It reports a hazard if they
-go to another object or are dropped, unless the put has asked for that.
+and `to_put` adds them again if the key is written with the same class. If they would go to another
+object or be dropped, and the put has not asked for that, it raises `PutPostponed`.
 """
 
 import json
@@ -12,12 +12,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from tremula.effects import Effect
 from tremula.jobs.payloads import encode_value
+from tremula.runtime.api.postponement import PutPostponed
 from tremula.runtime.api.value_types import decode_value
 from tremula.values import hazards, typed_json, zoned_json
+from tremula.values.hazards import Hazard
 from tremula.values.typed_json.changes import log
 from tremula.values.typed_json.restoration import Addition, Restoration, is_like
 from tremula.values.typed_json.trees import Node, tree_of
@@ -28,6 +29,9 @@ from tremula.values.typed_json.unknown_fields import (
     Unknown,
     names_of,
 )
+
+if TYPE_CHECKING:  # most programs never need it
+    from tremula.records.indexes import Codec
 
 _WITHOUT_CLASSES: Final = (int, Any, str, bytes, float, bool, dict, list)
 _LOGGED_FIELDS_MAX: Final = 100  # of one class, because the names may be data
@@ -59,6 +63,10 @@ _NOT_READ: Final = (
     "a put with keep_unknown=True keeps nothing unless its transaction has read the value as a"
     " class: call store.get(key, TheClass) first"
 )
+_NOT_ENCODED: Final = (
+    "the codec of a collection drops unknown fields of a record that was read: let its class keep"
+    " them, as pydantic's extra='allow' does, or pass keep_unknown=False"
+)
 
 
 @dataclass(slots=True, eq=False)
@@ -79,10 +87,12 @@ class _Read:
 class StoredValues:
     """The typed reads of one transaction that found unknown fields."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, can_postpone: bool = False) -> None:
+        self._can_postpone = can_postpone
         self._reads: dict[str, list[_Read]] = {}
         self._sources: dict[int, _Read] = {}  # of all keys, by the identity of each record
         self._has_typed_read = False
+        self.postponed: PutPostponed | None = None  # kept, because the function may catch it
 
     def decode(self, key: str, body: bytes | None, hint: Any) -> Any:
         """Return the value of a key as a type. Raises ValueError if it does not fit. Hot path."""
@@ -99,7 +109,7 @@ class StoredValues:
     def to_put(self, key: str, value: object, keep_unknown: bool | None) -> object:
         """Return the value, or its bytes with the unknown fields that were read. Hot path."""
         if keep_unknown and not self._has_typed_read:
-            _report(_NOT_READ)
+            self._report(_NOT_READ)
         if not (self._sources or key in self._reads):
             return value
         body = encode_value(value)
@@ -112,11 +122,11 @@ class StoredValues:
         alike = [each for each in reads if is_like(value, each.tree.value)]
         if reads and _is_plain(value):
             if keep_unknown:
-                _report_missing(_DROPPED, reads[-1], body)
+                self._report_missing(_DROPPED, reads[-1], body)
         else:
             body = self._with_unknown_fields(key, value, body, alike, keep_unknown)
             if reads and not alike:
-                _report_missing(_DROPPED, reads[-1], body)
+                self._report_missing(_DROPPED, reads[-1], body)
         self._reads[key] = list(alike)
         for read in reads:
             if read not in alike:  # a put with its class must not undo this one
@@ -128,17 +138,43 @@ class StoredValues:
         """Drop the unknown fields of a key that is deleted."""
         self._reads.pop(key, None)
 
-    def check_returned(self, effects: Iterable[Effect]) -> None:
-        """Report a returned `put` that drops the unknown fields which were read. Hot path."""
-        for effect in effects if self._reads or self._sources else ():
-            name, arguments = effect
-            value = getattr(effect, "_unencoded", None)
-            if name != "put" or _is_plain(value):
-                continue
-            if unknown := self._unknown_in(tree_of(value)):
-                _report(_RETURNED, names_of(unknown))
-            elif reads := self._reads.get(str(arguments[0])):
-                _report_missing(_RETURNED, reads[-1], arguments[1])
+    def check_returned(self, key: str, body: object, value: object) -> None:
+        """Check that a returned `put` drops no unknown fields. `value` is None if it is unknown."""
+        if not (self._reads or self._sources) or _is_plain(value):
+            return
+        if unknown := self._unknown_in(tree_of(value)):
+            self._report(_RETURNED, names_of(unknown))
+        elif reads := self._reads.get(key):
+            self._report_missing(_RETURNED, reads[-1], body)
+
+    def check_encoded(self, codec: Codec, old: bytes, new: bytes) -> None:
+        """Check that the codec of a collection drops no unknown fields of a record."""
+        if codec is json or not _count_names(old) - _count_names(new):
+            return
+        try:
+            _, read = StoredValues()._read("", old, type(codec.loads(old)))
+        except Exception:  # the codec has a format of its own
+            return
+        if read:
+            self._report_missing(_NOT_ENCODED, read, new)
+
+    def _report_missing(self, message: str, read: _Read, body: object) -> None:
+        """Report the unknown fields of a read, unless the new body has them too."""
+        lost = _count_names(read.body) - _count_names(body)
+        missing = [(kind, name) for kind, name in names_of(read.original().unknown) if name in lost]
+        if missing:
+            self._report(message, missing)
+
+    def _report(self, message: str, names: Iterable[FieldName] = ()) -> None:
+        """Raises PutPostponed, or HazardError outside a transaction, unless `strict = false`."""
+        described = sorted({f"{name!r} in {kind.__name__}" for kind, name in names})
+        fields = ", ".join(described[:_REPORTED_FIELDS_MAX])  # their names may be data
+        # A function logs each kind once, and a copy that is harmless must not hide a loss.
+        kind = "unknown_fields" if message is _INHERITED else "lost_fields"
+        if self._can_postpone and hazards.is_strict():
+            self.postponed = PutPostponed(Hazard(kind, message, fields))
+            raise self.postponed
+        hazards.report(kind, message, detail=fields)
 
     def _unknown_in(self, tree: Node) -> dict[int, Unknown]:
         found = {}
@@ -172,7 +208,7 @@ class StoredValues:
             if not any(identity in each.unknown for each in originals)
         }
         if foreign and not keep_unknown:
-            _report(_NOT_CARRIED, names_of(foreign))
+            self._report(_NOT_CARRIED, names_of(foreign))
             foreign = {}
         if not (foreign or any(each.unknown or each.is_incomplete for each in originals)):
             return body
@@ -181,13 +217,13 @@ class StoredValues:
         own_class = type(value) if tree.is_record else None
         hint = reads[-1].hint if reads else own_class
         body, added = _add_fields(key, body, data, restoration.additions, hint)
-        if restoration.has_guessed or (originals and originals[-1].is_incomplete):
-            _report(_UNPAIRED)  # first, because a function logs only one report of a kind
+        if originals and originals[-1].is_incomplete:
+            self._report(_UNPAIRED)
+        if restoration.dropped:  # before the next, which keep_unknown=True would settle
+            self._report(_DROPPED, restoration.dropped)
         inherited = [each.name for each in added if each.is_inherited]
         if inherited and not keep_unknown:
-            _report(_INHERITED, inherited)
-        if restoration.dropped:
-            _report(_DROPPED, restoration.dropped)
+            self._report(_INHERITED, inherited)
         return body
 
 
@@ -239,27 +275,11 @@ def _is_plain(value: object) -> bool:
     return not any(node.is_record for node in tree_of(value).walk())
 
 
-def _report_missing(message: str, read: _Read, body: object) -> None:
-    """Report the unknown fields of a read, unless the class of the new body has written them."""
-    lost = _count_names(read.body) - _count_names(body)
-    missing = [(kind, name) for kind, name in names_of(read.original().unknown) if name in lost]
-    if missing:
-        _report(message, missing)
-
-
 def _count_names(body: Any) -> Counter[str]:
     names: Counter[str] = Counter()
     with suppress(TypeError, ValueError, RecursionError):  # it is no JSON
         json.loads(body, object_hook=lambda members: names.update(members.keys()))
     return names
-
-
-def _report(message: str, names: Iterable[FieldName] = ()) -> None:
-    described = sorted({f"{name!r} in {kind.__name__}" for kind, name in names})
-    fields = ", ".join(described[:_REPORTED_FIELDS_MAX])  # their names may be data
-    # A function logs each kind once, and a copy that is harmless must not hide a loss.
-    kind = "unknown_fields" if message is _INHERITED else "lost_fields"
-    hazards.report(kind, message, detail=fields, only_warns=True)
 
 
 def _log_once(key: str, names: list[FieldName]) -> None:

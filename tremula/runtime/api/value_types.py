@@ -19,7 +19,9 @@ class ValueType:
 
     def __init__(self, hint: Any) -> None:
         self.hint = hint
-        kinds = [kind for kind, _ in hints.alternatives(hint) if kind is not NoneType]
+        alternatives = [kind for kind, _ in hints.alternatives(hint)]
+        kinds = [kind for kind in alternatives if kind is not NoneType]
+        self._is_optional = NoneType in alternatives
         self.is_bytes = set(kinds) == {bytes}
         self._binary = next((kind for kind in kinds if issubclass(kind, _BINARY)), None)
         self._is_text = all(issubclass(kind, str) for kind in kinds)
@@ -40,6 +42,15 @@ class ValueType:
                 if not isinstance(value, _BINARY):  # only bytes inside JSON are base64
                     return value
         return self._binary(body)
+
+    def decode_stored(self, body: bytes) -> Any:
+        """Decode the value of a key, which may be None under any type. Hot path."""
+        if body != b"null":
+            return self.decode(body)
+        if not self._is_optional:
+            with suppress(TypeError, ValueError):  # the string "null" has the same bytes
+                return self.decode(body)
+        return None
 
     def _parse(self, body: bytes) -> Any:
         """Try the body as JSON and as plain text. Text comes first if the type is a string."""
@@ -62,7 +73,7 @@ def decode_value(key: str, body: bytes, hint: Any) -> Any:
     """Return the value of a key as a type. Raises ValueError if it does not fit. Hot path."""
     value_type = _of_class(hint) if isinstance(hint, type) else ValueType(hint)
     try:
-        return value_type.decode(body)
+        return value_type.decode_stored(body)
     except (TypeError, ValueError) as error:
         name = getattr(hint, "__name__", hint)
         raise ValueError(f'the value of the key "{key}" does not fit {name}: {error}') from None

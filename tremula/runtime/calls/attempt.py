@@ -20,7 +20,7 @@ from tremula.errors import Rejected
 from tremula.events.key_changes import CONTINUES
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
-from tremula.runtime.api import store, write_back
+from tremula.runtime.api import postponement, store, write_back
 from tremula.runtime.api.change import read_flags
 from tremula.runtime.api.context import HookContext, Usage
 from tremula.runtime.api.exceptions import (
@@ -31,6 +31,7 @@ from tremula.runtime.api.exceptions import (
     Stopped,
 )
 from tremula.runtime.api.marks import MARK
+from tremula.runtime.api.postponement import PutPostponed
 from tremula.runtime.calls import hook_results, output, refusals
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of
@@ -50,7 +51,8 @@ from tremula.runtime.calls.results import (
 from tremula.runtime.calls.tracebacks import error_text, user_traceback
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import SCALARS, call_blocking, errors_in, resolve
-from tremula.values.hazards import refusal_behind
+from tremula.runtime.tasks.clock import current_clock
+from tremula.values.hazards import HazardError, refusal_behind
 from tremula.values.read_sets import CHECK
 
 _OUTCOME_ERRORS: Final = (Retry, Snooze, GiveUp)
@@ -180,12 +182,13 @@ class _Attempt:
         if transaction is None and self.outcome is DONE:
             return
         if isinstance(self.outcome, Succeeded):
-            stored = () if transaction is None else store.prepare(transaction)
-            writes = (*stored, *self.outcome.effects)
+            returned = self.outcome.effects
+            stored = () if transaction is None else store.prepare(transaction, returned)
+            writes = (*stored, *returned)
             write_back.check_writes(self._context.deliveries, writes, transaction)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        is_stopped = error is not None and not isinstance(error, Exception | SystemExit)
+        is_stopped = error is not None and postponement.is_stop(error)
         if error is not None and not is_stopped:
             self.outcome = self._outcome_of_error(error)
         elif is_stopped and self._context.usage.output is not None:
@@ -197,6 +200,8 @@ class _Attempt:
                 self._exit_middleware(self._entered, error if is_stopped else None)
             self._finish(has_raised=error is not None and not is_stopped)
             usage = self._context.usage
+            if not is_stopped and (postponed := store.postponement(usage.store)):
+                self.outcome = Postponed(postponement.report(postponed, current_clock()()))
             if usage.store is not None or usage.has_client:
                 self.outcome = _with_usage(self.outcome, usage)
             # A hook on keys reports whether it has read `Change.old`, or called `continue_reset`.
@@ -222,7 +227,7 @@ class _Attempt:
                 entered.close()
             else:
                 entered.__exit__(type(error), error, error.__traceback__)
-        except Exception as other:
+        except (Exception, PutPostponed) as other:
             # `contextmanager` sets `__traceback__`, which an error with frozen fields refuses.
             if error is None or not isinstance(other, FrozenInstanceError):
                 self.outcome = self._outcome_of_error(other)
@@ -363,9 +368,13 @@ class _JobAttempt(_Attempt):
     def _finish(self, *, has_raised: bool) -> None:
         if has_raised and self._context.decided:  # an exception cannot undo `job.complete`
             raised = self.outcome
-            with suppress(Refused):
-                self.accept(None)
-                log_failure(self._context, raised)
+            try:
+                with suppress(Refused):
+                    self.accept(None)
+                    self.check_hazards()
+                    log_failure(self._context, raised)
+            except (HazardError, PutPostponed) as error:
+                self.outcome = self._failure(error)
 
     def _failure(self, error: BaseException) -> Failed:
         failed = failure_of(error, error_text)

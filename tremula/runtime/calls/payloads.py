@@ -92,7 +92,7 @@ class PayloadType:
             return body
         if body is None or not (event.is_system or event.content_type is None):
             return decode_complete(delivery.content(), self._value.hint, body)
-        return self._value.decode(body)
+        return self._value.decode_stored(body) if event.is_system else self._value.decode(body)
 
     def _decode_change(self, delivery: Delivery) -> Change[object]:
         if not (delivery.is_change and self.takes_changes):
@@ -102,12 +102,12 @@ class PayloadType:
         is_old_unknown = change.is_old_unknown
         if change.value is not None:
             try:
-                new = self._value.decode(change.value)
+                new = self._value.decode_stored(change.value)
             except Exception as error:  # the validators of models may raise anything
                 raise Refused(f"the value does not fit the function: {error}") from None
         if change.old_value is not None:
             try:
-                old = self._value.decode(change.old_value)
+                old = self._value.decode_stored(change.old_value)
             except Exception as error:  # not refused, or no write could repair the key
                 is_old_unknown = True
                 if not change.failures:

@@ -46,8 +46,10 @@ from __future__ import annotations
 
 import ctypes
 import mmap
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
+
+from tremula.runtime.api.earlier import Earlier
 
 ROLE_VARIABLE: Final = "_TREMULA_WORKER_ROLE"
 """Says what a supervisor has started this process for: a role and its descriptors."""
@@ -98,6 +100,14 @@ class AttemptRequest(NamedTuple):
     is_leased: bool = True  # after a stop, another node may run it
     move: Sequence[Any] | None = None  # the endpoints that its worker has last left and reached
     relays_spans: bool = False  # a job whose trace its supervisor exports: send SPAN
+    expiring: Collection[str] | None = None  # see `Earlier`
+
+    @property
+    def earlier(self) -> Earlier:
+        """A node of 0.9 does not say which keys expire, so the store must read them itself."""
+        if self.expiring is None:
+            return Earlier(self.follows)
+        return Earlier(self.follows, self.values, self.expiring)
 
 
 class LoopActivity(ctypes.Structure):

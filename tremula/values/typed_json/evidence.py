@@ -14,7 +14,7 @@ from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 Row = dict[Hashable, Any]
 Pairs = dict[int, int]  # from the index of a record to that of its stored object
@@ -26,15 +26,11 @@ _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")
 _NUMBERS: Final = (int, float, Decimal)
 
 
-class Match(NamedTuple):
-    pairs: Pairs
-    guesses: Pairs  # by place, for records of which nothing is known
-
-
-def match(records: list[Row], objects: list[Row], places: Pairs, *, is_ordered: bool) -> Match:
-    """Pair records with objects. `places` is empty if their container has changed its size."""
+def match(records: list[Row], objects: list[Row], places: Pairs, *, is_ordered: bool) -> Pairs:
+    """Pair the records whose values leave no doubt. `places` is empty if their container has
+    changed its size."""
     evidence = _Evidence(records, objects, places)
-    return evidence.match() if is_ordered else Match(evidence.match_set(), {})
+    return evidence.match() if is_ordered else evidence.match_set()
 
 
 class _Evidence:
@@ -47,20 +43,20 @@ class _Evidence:
         for name in self._names:
             self._normalize(name)
 
-    def match(self) -> Match:
+    def match(self) -> Pairs:
         pairs = self._by_content(self._names)
         if len(pairs) == len(self._records) and not self._moves(pairs):
-            return Match(pairs, {})
+            return pairs
         names = self._names - self._running
         if not (len(pairs) == len(self._objects) and self._is_enough_to_move(self._names)):
             pairs = self._by_kept_values(names) or self._by_text(names & self._texts)
         if self._is_disputed(pairs):
-            return Match({}, self._places)
+            return {}
         if self._moves(pairs):
-            return Match(pairs, {})
+            return pairs
         if any(map(self._identifies_in_place, names)) and not any(map(self._is_permuted, names)):
-            return Match(self._places, {})
-        return Match(pairs, {n: place for n, place in self._places.items() if n not in pairs})
+            return self._places
+        return pairs
 
     def match_set(self) -> Pairs:
         return self._by_content(self._names) or self._by_text(self._texts)
@@ -118,7 +114,7 @@ class _Evidence:
 
     def _is_disputed(self, pairs: Pairs) -> bool:
         """Whether other values contradict these pairs. A function may have derived either."""
-        # Renumbering is common. But without places, nothing is lost that 0.7 has kept.
+        # Renumbering is common, but in a list of another size running values may be ids.
         for name in self._names - self._running if self._places else self._names:
             links = _links(_by_value(self._made[name]), _by_value(self._stored[name]))
             if any(pairs.get(record, source) != source for record, source in links):

@@ -6,7 +6,7 @@ So such a model is read once more, with a number in each object that its record 
 field. Where this *twin* equals the model, the numbers hold for the model too.
 
 A record loses its number if a function constructs it. tracing.py then looks for its object.
-If that shows nothing, the record gets the object in its place as in 0.7, unless `strict` is set.
+If its values do not show that, it stays unpaired.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any
 
-from tremula.values import hazards
 from tremula.values.typed_json import models
 from tremula.values.typed_json.encoding import COLLECTIONS
 from tremula.values.typed_json.pairs import Objects, Pairs
@@ -101,12 +100,10 @@ class Pairing:
         if data is None or not node.parts:
             return
         trace = Trace(node, data, schema, pairs)
-        guesses = {} if hazards.is_strict() else trace.guesses
-        pairs.has_guessed |= bool(guesses)
-        for record, stored in (trace.pairs | guesses).items():
+        for record, stored in trace.pairs.items():
             pairs.claim(record, stored)
             pairs.by_content.add(record)
-        if any(each not in pairs.objects for each in trace.untraced()):
+        if trace.untraced():
             pairs.contested += trace.free_objects()
         for record in records_inside(node).values():
             self._pair_by_content(record, pairs.objects.get(record), schema)
@@ -123,20 +120,6 @@ class Pairing:
             others = {step: equal[self._contents.of(part)] for step, part in node.parts.items()}
         for step in node.parts.keys() & others.keys():
             self._claim_numbers(node.parts[step], others[step], claims)
-
-
-def guess_by_position(tree: Node, data: Any, schema: ClassSchema) -> Pairs:
-    """Pair without running users' functions, which is good enough only for a log line."""
-    pairs = Pairs()
-
-    def visit(node: Node, data: Any, schema: ClassSchema) -> None:
-        if is_model(type(node.value)):
-            schema = schema_of(type(node.value))
-        for part, item in _enter(node, data, schema, pairs):
-            visit(part, item, schema)
-
-    visit(tree, data, schema)
-    return pairs
 
 
 def _by_number(twin: Node) -> dict[int, Node]:

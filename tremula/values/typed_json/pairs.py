@@ -22,7 +22,6 @@ class Pairs:
         self.shapes: dict[Node, Shape | None] = {}  # their names, if pydantic has chosen them
         self.by_content: set[Node] = set()  # a function may have made these from other objects
         self.contested: list[dict[str, Any]] = []  # from which unpaired records may come
-        self.has_guessed = False
         self._claimed: set[int] = set()  # by identity, because two objects may be equal
 
     def claim(self, record: Node, data: dict[str, Any]) -> None:

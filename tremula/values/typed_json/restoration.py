@@ -56,9 +56,7 @@ class Restoration:
         self._present = {id(node.value) for node in tree.walk()}
         self._kept: set[int] = set()
         self._new_classes: set[type] = set()
-        pairs = Pairing(is_read=False).pair(tree, data)
-        self._objects = pairs.objects
-        self.has_guessed = pairs.has_guessed  # where a serializer has put a record
+        self._objects = Pairing(is_read=False).pair(tree, data).objects
         self._visit(tree, reads[-1].tree if reads else None)
         if reads and self._new_classes:
             used = [read for read in reads if id(read.tree.value) in self._kept]

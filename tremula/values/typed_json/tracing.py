@@ -31,13 +31,12 @@ class Trace:
 
     def __init__(self, holder: Node, data: Any, schema: ClassSchema | None, known: Pairs) -> None:
         self.pairs: Objects = {}
-        self.guesses: Objects = {}
         self._schema = schema
         self._known = known
         self._candidates: dict[int, dict[str, Any]] = {}  # the objects that are still free
         self._records: list[Node] = []
         self._keys: dict[int, str] = {}  # of the nodes and objects in dicts, by identity
-        self._compared_with: dict[Node, frozenset[int]] = {}  # the objects beside each guess
+        self._compared_with: dict[Node, frozenset[int]] = {}  # the objects of a record's container
         fields: dict[Node, Any] = {}
         for name, part in holder.parts.items():
             records = nearest_records(part)
@@ -92,18 +91,14 @@ class Trace:
         return list(found.values())
 
     def _compare(self, records: list[Node], objects: list[Any], places: Objects | None) -> None:
-        pairs, guesses = self._match(records, objects, places)
-        for record, data in pairs.items():
+        self._compared_with |= dict.fromkeys(places or (), frozenset(map(id, objects)))
+        for record, data in self._match(records, objects, places).items():
             self._pair(record, data)
-        self.guesses |= guesses
-        self._compared_with |= dict.fromkeys(guesses, frozenset(map(id, objects)))
 
-    def _match(
-        self, records: list[Node], objects: list[Any], places: Objects | None
-    ) -> tuple[Objects, Objects]:
-        """Return the pairs and the guesses. `places` is None for a set."""
+    def _match(self, records: list[Node], objects: list[Any], places: Objects | None) -> Objects:
+        """`places` is None for a set."""
         if not (records and objects):
-            return {}, {}
+            return {}
         rows = [_row(each.members, each.parts) for each in records]
         stored = [_row(each, None) for each in self._by_field_names(objects, records)]
         for each, row in zip([*records, *objects], [*rows, *stored], strict=True):
@@ -117,21 +112,14 @@ class Trace:
             {record: indexes[data] for record, data in enumerate(placed) if data in indexes},
             is_ordered=places is not None,
         )
-        pairs, guesses = ({records[n]: objects[m] for n, m in each.items()} for each in found)
-        return pairs, guesses
+        return {records[record]: objects[source] for record, source in found.items()}
 
     def _compare_across_containers(self) -> None:
-        """Only an object from another container replaces a guess."""
+        """What was in doubt within a container stays in doubt."""
         self._keys.clear()
-        pairs, _ = self._match(self.untraced(), self.free_objects(), self.guesses)
-        for record, data in pairs.items():
-            if record not in self.guesses or id(data) not in self._compared_with[record]:
+        for record, data in self._match(self.untraced(), self.free_objects(), {}).items():
+            if id(data) not in self._compared_with.get(record, ()):
                 self._pair(record, data)
-        self.guesses = {
-            record: data
-            for record, data in self.guesses.items()
-            if record not in self.pairs and id(data) in self._candidates
-        }
 
     def _pair(self, record: Node, data: dict[str, Any]) -> None:
         self.pairs[record] = data

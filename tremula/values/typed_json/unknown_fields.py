@@ -18,7 +18,7 @@ from tremula.values.exact_json import Number
 from tremula.values.typed_json import models, numbers
 from tremula.values.typed_json.decoding import ON_RECORD
 from tremula.values.typed_json.encoding import COLLECTIONS
-from tremula.values.typed_json.pairing import Pairing, guess_by_position
+from tremula.values.typed_json.pairing import Pairing
 from tremula.values.typed_json.records import is_model, stored_fields
 from tremula.values.typed_json.shapes import ClassSchema, Path, Shape, schema_of
 from tremula.values.typed_json.trees import (
@@ -50,7 +50,7 @@ class Original:
     tree: Node
     unknown: dict[int, Unknown]  # by the identity of the record
     contents: dict[Node, str]  # of the items of collections
-    is_incomplete: bool  # some unknown fields belong to no record, or only to a guessed one
+    is_incomplete: bool  # some unknown fields belong to no record
 
 
 def names_of(records: dict[int, Unknown]) -> list[FieldName]:
@@ -67,12 +67,10 @@ class Finder:
         self._unknown: dict[int, Unknown] = {}
         self._decoded: list[tuple[Any, Any]] = []  # records with their JSON
         self._is_incomplete = False
-        self._has_guessed = False
         self._has_converted = False  # a `__post_init__` has made records of other data
         self._postponed: list[tuple[Node, Any]] = []  # models with their JSON
         self._context = Context()  # of the read, which knows the digits of numbers
         self._item_classes: set[type] = set()  # in the containers of a `__post_init__`
-        self._likely_names: list[FieldName] = []  # the unknown fields of those
         self._contents: dict[Node, str] = {}
 
     def __enter__(self) -> Finder:
@@ -104,11 +102,11 @@ class Finder:
         return tree
 
     def names(self) -> list[FieldName]:
-        """Return the unknown fields to log."""
+        """Return the unknown fields to log. Those that only `original` finds are missing."""
         unknown = {
             key: self._unknown[key] for key in self._readers().values() if key in self._unknown
         }
-        return names_of(unknown) + self._likely_names
+        return names_of(unknown)
 
     def original(self, tree: Node) -> Original:
         """Return what a write needs to know of a snapshot."""
@@ -118,8 +116,7 @@ class Finder:
         if self._has_converted or not self._unknown.keys() <= records.keys():
             self._context.run(self._follow_copies, tree)
         unknown = {key: self._unknown[key] for key in records if key in self._unknown}
-        is_incomplete = self._is_incomplete or (self._has_guessed and bool(unknown))
-        return Original(tree, unknown, self._contents, is_incomplete)
+        return Original(tree, unknown, self._contents, self._is_incomplete)
 
     def _readers(self) -> dict[int, int]:
         """Return the record of each object, by identity. Of a union's attempts, the last counts."""
@@ -133,7 +130,6 @@ class Finder:
         if len(decoded) == len(nodes):
             return
         pairs = Pairing(is_read=True).complete(tree, decoded)
-        self._has_guessed |= pairs.has_guessed
         readers = self._readers()
         untraced = set()
         for node in nodes:
@@ -170,11 +166,9 @@ class Finder:
             self._note_model(tree, data)
         elif Counter(_names_held(tree, schema)) != Counter(_names_held(tree_of(data), schema)):
             self._postponed.append((tree, data))
-            self._likely_names += _likely_names(tree, data, schema)
 
     def _note_model(self, tree: Node, data: Any) -> None:
         pairs = Pairing(is_read=True).pair(tree, data)
-        self._has_guessed |= pairs.has_guessed
         nodes = [node for node in tree.walk() if node.is_record]
         for node in nodes:
             stored = pairs.objects.get(node)
@@ -261,14 +255,6 @@ def _copy_json(data: Any) -> Any:
     if type(data) is dict:
         return {name: _copy_json(item) for name, item in data.items()}
     return list(map(_copy_json, data)) if type(data) is list else data
-
-
-def _likely_names(model: Node, data: Any, schema: ClassSchema) -> Iterator[FieldName]:
-    pairs = guess_by_position(model, data, schema)
-    for node in model.walk():
-        stored = pairs.objects.get(node, {})
-        for name in sorted(_unknown_names(node.value, stored, pairs.shapes.get(node), node.extra)):
-            yield type(node.value), name
 
 
 def _names_held(node: Node, schema: ClassSchema | None) -> Iterator[frozenset[str]]:

@@ -8,6 +8,7 @@ from typing import Final
 from cluster.core.node.replica import Replica
 from cluster.core.server.server import Server
 from tremula.runtime.api.key_reader import OnValues, Values
+from tremula.values import expiries
 
 _VALUES_BYTES_MAX: Final = 256 * 1024  # the client port has flow control for larger reads
 
@@ -33,6 +34,7 @@ class KeyReads:
     def _values_of(self, keys: Sequence[str], server: Server) -> Values:
         get, bytes_left = self._replica.machine.get, _VALUES_BYTES_MAX
         values: list[bytes | None] = []
+        expiring = []
         for key in keys:
             try:
                 row = get(key)
@@ -44,4 +46,6 @@ class KeyReads:
             bytes_left -= len(value or b"")
             if bytes_left < 0:
                 return None
-        return values
+            if row is not None and expiries.is_in_row(row):
+                expiring.append(key)
+        return values, expiring

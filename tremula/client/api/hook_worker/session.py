@@ -189,8 +189,10 @@ class HookSession:
                     self._start_attempt(
                         attempt_id, AttemptRequest(*fields[: len(AttemptRequest._fields)])
                     )
-                case [worker_session.VALUES, read_id, values, *_] if read_id in self._reads:
-                    self._reads.pop(read_id)(values)
+                case [worker_session.VALUES, read_id, values, *more] if read_id in self._reads:
+                    # A node of 0.9 does not say which keys expire, so the client must read them.
+                    is_served = values is not None and more
+                    self._reads.pop(read_id)((values, more[0]) if is_served else None)
                 case [protocol.STOP, attempt_id, *_]:
                     self._calls.stop(partial(HookCall.has_id, attempt_id=attempt_id))
                 case [worker_session.LEASE, stamp, lease_ms, *_]:

@@ -7,6 +7,7 @@ await users.put(1, {"email": "ann@example.com"})
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import AsyncGenerator, Callable
 from typing import Any, Final
@@ -28,6 +29,7 @@ from tremula.records.indexes import (
     Violation,
 )
 from tremula.records.tuples import Key, Subspace
+from tremula.values import expiries, hazards
 
 PAGE_RECORDS: Final = 100
 
@@ -67,21 +69,40 @@ class Collection:
         """Delete a record. Return the revision, or 0 if the record did not exist."""
         return (await self._write(record_id, lambda _: None, expected_revision))[1]
 
-    async def update(self, record_id: Key, function: Callable[[Any], Any]) -> Record | None:
+    async def update(
+        self,
+        record_id: Key,
+        function: Callable[[Any], Any],
+        *,
+        keep_ttl: bool | None = None,
+        keep_unknown: bool = True,
+    ) -> Record | None:
         """Replace a record's value with `function(value)`, and return the new record.
 
         The function gets None for a missing record, and returns the new value. It runs again after
         a conflict, so it must have no side effects, and it must not use the client.
+
+        Raises HazardError if the record's key has a TTL or a lease, unless `keep_ttl` says whether
+        to keep that. It also does if the codec would drop fields that its class does not know,
+        unless you pass `keep_unknown=False`.
         """
 
         def change(old: Entry | None) -> bytes | None:
             previous = CALLING_BACK.set(self._client.driver)
             try:
-                return self._layout.updated(old, function)
+                data = self._layout.updated(old, function)
             finally:
                 CALLING_BACK.reset(previous)
+            if old is not None and data is not None:
+                if keep_unknown and self._layout.codec is not json:
+                    from tremula.runtime.api.stored_values import StoredValues  # slow to import
 
-        data, revision = await self._write(record_id, change, None)
+                    StoredValues().check_encoded(self._layout.codec, old.value or b"", data)
+                if keep_ttl is None and expiries.is_in_row(old):
+                    hazards.report_lost_expiry(old.key)
+            return data
+
+        data, revision = await self._write(record_id, change, None, keep_ttl)
         if data is None:
             return None
         key = self.records.pack(record_id)
@@ -120,7 +141,11 @@ class Collection:
         await drop(self._client, self._layout, index)
 
     async def _write(
-        self, record_id: Key, change: Callable[[Entry | None], bytes | None], expected: int | None
+        self,
+        record_id: Key,
+        change: Callable[[Entry | None], bytes | None],
+        expected: int | None,
+        keep_ttl: bool | None = None,
     ) -> tuple[bytes | None, int]:
         """Store what `change` returns, or delete for None. Return it and the revision."""
         layout, key = self._layout, self.records.pack(record_id)
@@ -134,7 +159,9 @@ class Collection:
                 raise Rejected("revision_mismatch", detail)
             data = change(old)
             violations, damaged = await layout.prepare_entries(txn, schema, key, old, data)
-            txn.writes.append(effects.delete(key) if data is None else effects.put(key, data))
+            txn.writes.append(
+                effects.delete(key) if data is None else effects.put(key, data, keep_ttl=keep_ttl)
+            )
             if violations:
                 txn.writes.clear()
             return data, violations, damaged
