@@ -76,7 +76,8 @@ def refusal_behind(error: BaseException | None) -> HazardError | None:
         each = pending.pop()
         if isinstance(each, HazardError):
             return each
-        if each is not None and id(each) not in seen:
+        # Any other exception, such as that which suspends a run, only passes through a handler.
+        if isinstance(each, Exception | BaseExceptionGroup) and id(each) not in seen:
             seen.add(id(each))
             pending += [each.__context__, each.__cause__]
             if isinstance(each, BaseExceptionGroup):

@@ -13,7 +13,8 @@ from typing import Any
 from tremula.effects import Effect
 from tremula.protocol import LINEARIZABLE
 from tremula.runtime.api import store
-from tremula.runtime.api.context import ClientUnavailable, HookContext, report_client_reads
+from tremula.runtime.api.client_reads import ClientReads
+from tremula.runtime.api.context import ClientUnavailable, HookContext
 from tremula.runtime.api.postponement import PutPostponed
 from tremula.runtime.api.store import Store
 from tremula.runtime.tasks import causes
@@ -29,11 +30,11 @@ class _StepHook:
     def __init__(self, job: Any, function: object, *, is_interruptible: bool) -> None:
         self._function = function
         self._may_call = not is_interruptible
-        self.has_client_reads = False
+        self.client_reads = ClientReads()
         self._job = job
 
-    def _note_key_read(self) -> None:
-        self.has_client_reads = True
+    def _note_key_read(self, key: str | None) -> None:
+        self.client_reads.add(key)
 
     def _report_hazard(self, hazard: Hazard) -> None:
         """Name the step's function, because the step's own name may contain data."""
@@ -76,6 +77,8 @@ class StepTransaction:
     def prepare(self, returned: list[Effect]) -> None:
         """Check the transaction for hazards. Raises HazardError or PutPostponed."""
         if self._store is not None:
+            if self.hook is not None:
+                self.hook.client_reads.forget_guarded(returned)
             store.prepare(self._store, returned)
 
     @property
@@ -92,8 +95,8 @@ class StepTransaction:
         return [] if self._store is None else store.reads_of(self._store)
 
     def _check_client_reads(self) -> None:
-        if self.hook is not None and self.hook.has_client_reads:
-            report_client_reads()
+        if self.hook is not None:
+            self.hook.client_reads.check()
 
     def _new_store(self) -> Store:
         new_store = partial(Store, on_writes=self._check_client_reads)

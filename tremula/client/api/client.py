@@ -202,7 +202,7 @@ class Client(
             trace = causes.CausedTrace(trace, cause)
             causes.check_request(name, args)
         if name in causes.KEY_READS:
-            causes.note_key_read()
+            causes.note_key_read(args[0] if name == "get" and args else None)
         if self._override is not None:
             name, args = with_veto_override(self._override, name, args)
         if self._key is not None and name in PROPOSED:

@@ -97,7 +97,7 @@ class Requesting(ABC):
         """Send one read of keys per list of arguments, concurrently. Keep their order."""
         if not arguments:
             return []
-        causes.note_key_read()
+        causes.note_key_read(None)
         if self._barrier is not None:
             await self._barrier.wait(self.driver.request)
         results = await self.driver.request_all(

@@ -21,6 +21,7 @@ from tremula.events.ancestry import event_id
 from tremula.events.decoded import Event
 from tremula.groups.barrier import Barrier
 from tremula.runtime.api import write_back
+from tremula.runtime.api.client_reads import ClientReads
 from tremula.runtime.api.client_types import Client
 from tremula.runtime.api.delivery import Delivery, Exchange
 from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
@@ -95,7 +96,7 @@ class Usage:
     barrier: Barrier | None = None
     key_reader: KeyReader | None = None  # of a hook
     has_client = False
-    client_reads = 0  # requests for keys, which no commit validates
+    client_reads: ClientReads | None = None
     in_workflow = False  # the store belongs to its steps
     refusal: HazardError | None = None  # of the function itself, and not of a step
     changes: tuple[Any, ...] = ()  # the arguments of a hook on keys
@@ -207,12 +208,14 @@ class HookContext:
         is_async = usage.store._is_async
         return read_keys(usage.key_reader, keys, not usage.has_client, is_async=is_async)
 
-    def _note_key_read(self) -> None:
-        self.usage.client_reads += 1
+    def _note_key_read(self, key: str | None) -> None:
+        if self.usage.client_reads is None:
+            self.usage.client_reads = ClientReads()
+        self.usage.client_reads.add(key)
 
     def _check_client_reads(self) -> None:
-        if self.usage.client_reads:
-            report_client_reads()
+        if self.usage.client_reads is not None:
+            self.usage.client_reads.check()
 
     def _check_request(self, name: str, arguments: Sequence[Any]) -> None:
         # A client's write commits at once, so the store's reads do not protect it.
@@ -360,12 +363,3 @@ class HookContext:
     def payloads(self) -> list[dict[str, Any]]:
         """Return the payloads of a batch, in the order of `events`."""
         return [delivery.payload() for delivery in self.deliveries]
-
-
-def report_client_reads() -> None:
-    hazards.report(
-        "unvalidated_read",
-        "the function reads keys with a client and writes with its store. The commit"
-        " does not validate those reads, so they may be stale: use store.get, store.range,"
-        " store.count or store.collection",
-    )

@@ -183,6 +183,8 @@ class _Attempt:
             return
         if isinstance(self.outcome, Succeeded):
             returned = self.outcome.effects
+            if (client_reads := self._context.usage.client_reads) is not None:
+                client_reads.forget_guarded(returned)
             stored = () if transaction is None else store.prepare(transaction, returned)
             writes = (*stored, *returned)
             write_back.check_writes(self._context.deliveries, writes, transaction)
@@ -243,7 +245,7 @@ class _Attempt:
     def _outcome_of_error(self, error: BaseException) -> Outcome:
         errors = list(errors_in(error))
         delays = [each.delay_ms for each in errors if isinstance(each, Snooze)]
-        if len(delays) == len(errors):
+        if len(delays) == len(errors) and not refusal_behind(error):
             return Postponed(max(delays))
         return self._failure(error.with_traceback(user_traceback(error)))
 

@@ -82,7 +82,7 @@ class Hook(Protocol):
     @property
     def _may_call(self) -> bool: ...
     def _cause(self) -> Cause: ...
-    def _note_key_read(self) -> None: ...
+    def _note_key_read(self, key: str | None) -> None: ...
     def _check_request(self, name: str, arguments: Sequence[Any]) -> None: ...
 
 
@@ -95,10 +95,13 @@ def current() -> Cause | None:
     return None if hook is None else hook._cause()
 
 
-def note_key_read() -> None:
-    """Report to the running hook or job that a client reads keys outside of its transaction."""
+def note_key_read(key: object) -> None:
+    """Report to the running hook or job that a client reads outside of its transaction.
+
+    `key` is None if it reads several.
+    """
     if (hook := CURRENT.get()) is not None:
-        hook._note_key_read()
+        hook._note_key_read(key if isinstance(key, str) else None)
 
 
 def check_request(name: str, arguments: Sequence[Any]) -> None:

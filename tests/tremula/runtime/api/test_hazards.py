@@ -13,6 +13,7 @@ from tremula import (
     HookContext,
     JobContext,
     Retry,
+    Snooze,
     compare,
     delete,
     hook,
@@ -45,6 +46,12 @@ HAZARDS: list[tuple[str, Action]] = [
     ("blind_write", lambda context, change: context.client.batch([put(change.key, 2)]) and None),
     ("blind_write", put_with_client),
     ("unvalidated_read", lambda context, change: context.client.get("absent")),
+    (
+        "unvalidated_read",
+        lambda context, _: put(
+            f"copy/{context.key}", not context.client.get("b"), expected_revision=0
+        ),
+    ),
     ("timer_without_key", lambda context, change: publish_later("t", 1, delay="1s", name="n")),
 ]
 CORRECT: list[Action] = [
@@ -52,6 +59,7 @@ CORRECT: list[Action] = [
     lambda context, change: put(change.key, 1 + context.store.range(prefix="k/")[change.key]),
     lambda context, change: delete(change.key, expected_revision=1),
     lambda context, change: txn([compare(change.key, "value", "=", "1")], [put(change.key, 2)]),
+    lambda context, change: put("guarded", not context.client.get("guarded"), expected_revision=0),
     lambda context, change: put(f"copy/{change.key}", change.new),
     lambda context, change: context.client.collection("c").put(1, {}) and None,
 ]
@@ -141,8 +149,13 @@ def test_a_timer_needs_no_key_if_its_event_has_none(fake_cluster: FakeCluster) -
 @pytest.mark.parametrize("on_failure", ["dead_letter", "block"])
 @pytest.mark.parametrize(
     "wrap",
-    [lambda error: error, lambda error: ExceptionGroup("", [OSError(), error]), lambda _: Retry()],
-    ids=["plain", "group", "retry"],
+    [
+        lambda error: error,
+        lambda error: ExceptionGroup("", [OSError(), error]),
+        lambda _: Retry(),
+        lambda _: Snooze(),
+    ],
+    ids=["plain", "group", "retry", "snooze"],
 )
 def test_a_refused_function_runs_once(
     fake_cluster: FakeCluster, on_failure: Any, wrap: Callable[[Exception], Exception]

@@ -358,7 +358,7 @@ class Job(metaclass=LeasedJobType):
                 self.settle_nowait(DONE)
             elif error is None:
                 self.settle_nowait(Failed(UNSETTLED_ERROR))
-            elif isinstance(error, Snooze):
+            elif isinstance(error, Snooze) and not refusal_behind(error):
                 self.settle_nowait(Postponed(error.delay_ms))
             elif is_own:
                 is_final = isinstance(error, GiveUp) or refusal_behind(error) is not None
