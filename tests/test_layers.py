@@ -87,7 +87,7 @@ IO_MODULES = {
     "tremula/private_names": "of_asyncio of_trio",
     "tremula/runtime/calls": "context deadlines hazard_reporter logs output tracebacks",
     "tremula/runtime/tasks": "asyncio_thread callables callback_result cancel_signal causes"
-    " clock interruption signal_handlers span_relay",
+    " clock interruption signal_handlers span_relay wrong_loop",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (

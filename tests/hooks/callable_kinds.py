@@ -144,4 +144,4 @@ async def _handle_async(context: HookContext) -> object:
 
 RUNNABLE = runnable(_handle, _handle_async)
 for _name, _function in (RUNNABLE | NOT_RUN).items():
-    globals()[f"handler_{_name}"] = hook(name=_name)(_function)
+    globals()[f"handler_{_name}"] = hook(name=_name, loop="trio")(_function)

@@ -49,7 +49,7 @@ def blocks(context: HookContext) -> None:
     time.sleep(600)
 
 
-@hook()
+@hook(loop="trio")
 async def blocks_its_loop(context: HookContext) -> None:
     _announce_hang(context)
     time.sleep(600)  # noqa: ASYNC251 - blocks on purpose
@@ -163,7 +163,7 @@ def counts_a_batch(context: HookContext) -> list[Effect]:
     return _describe_batch(context)
 
 
-@hook()
+@hook(loop="trio")
 async def counts_a_batch_async(context: HookContext) -> list[Effect]:
     return _describe_batch(context)
 
@@ -196,7 +196,7 @@ def asks(context: HookContext) -> list[Effect]:
     return [effects.put("said", context.client)]
 
 
-@hook()
+@hook(loop="trio")
 async def asks_async(context: HookContext) -> list[Effect]:
     return [effects.put("said", context.client)]
 
@@ -219,7 +219,7 @@ def returns_a_generator(context: HookContext) -> object:
 _starts: list[int] = []
 
 
-@hook()
+@hook(loop="trio")
 async def counts_starts(context: HookContext) -> list[Effect]:
     number = int(context.payload()["value"])
     assert _starts == list(range(number)), f"{number} starts after {_starts}"
@@ -230,14 +230,14 @@ async def counts_starts(context: HookContext) -> list[Effect]:
 _name: ContextVar[str] = ContextVar("name", default="nobody")
 
 
-@hook()
+@hook(loop="trio")
 async def leaves_a_name(context: HookContext) -> list[Effect]:
     before = _name.get()
     _name.set(context.payload()["value"])
     return [effects.put("before", before)]
 
 
-@hook()
+@hook(loop="trio")
 async def leaves_a_note(context: HookContext) -> None:
     with Path(context.payload()["value"]).open("a") as file:  # noqa: ASYNC230 - it must not wait
         file.write(f"{context.revision}\n")
@@ -252,7 +252,7 @@ def interrupts(context: HookContext) -> None:
     raise KeyboardInterrupt("enough")
 
 
-@hook()
+@hook(loop="trio")
 async def interrupts_async(context: HookContext) -> None:
     raise KeyboardInterrupt("enough")
 
@@ -262,7 +262,7 @@ def raises_a_base(context: HookContext) -> None:
     raise Enough("it is")
 
 
-@hook()
+@hook(loop="trio")
 async def raises_a_base_async(context: HookContext) -> None:
     raise Enough("it is")
 

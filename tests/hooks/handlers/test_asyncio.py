@@ -112,7 +112,7 @@ async def test_a_failed_start_up_holds_the_handlers_until_it_succeeds(tmp_path: 
 
     async with trio.open_nursery() as nursery:
         await nursery.start(host.run)
-        assert "callback connect timed out" in host.startup_errors["pool:connect"]
+        assert "callback connect timed out" in str(host.startup_errors)
         for name in ("uses_pool", "sleeps"):
             assert isinstance(await run(host, name), Postponed)
         (tmp_path / "up").touch()

@@ -17,7 +17,9 @@ async def _reserve(context: HookContext, value: str) -> None:
 @pytest.mark.slow
 def test_an_attempt_lasts_until_the_returned_coroutine_ends() -> None:
     """The coroutine gets the async client, and its exception is the attempt's outcome."""
-    handler = hook("orders.*", name="reserve")(lambda context: _reserve(context, "yes"))
+    handler = hook("orders.*", name="reserve", loop="trio")(
+        lambda context: _reserve(context, "yes")
+    )
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:

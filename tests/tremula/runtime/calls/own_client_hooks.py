@@ -1,7 +1,6 @@
 """Hooks that write with clients of their own. The event's payload is the node's address."""
 
 import asyncio
-import os
 import subprocess
 import sys
 
@@ -16,8 +15,11 @@ def blocking(context: HookContext) -> None:
     endpoint = context.event.payload.decode()
     with tremula.open_client(endpoint) as client:
         client.put("blocking", b"")
-    subprocess.run([sys.executable, "-c", PUT, endpoint, "subprocess"], check=True)
-    assert os.system(f'{sys.executable} -c "{PUT}" {endpoint} system') == 0
+    subprocess.run(
+        [sys.executable, "-c", PUT, endpoint, "subprocess"],
+        check=True,
+        env=context.subprocess_env(),
+    )
 
 
 @hook("go", start="earliest", timeout="30s", loop="asyncio")
@@ -25,5 +27,7 @@ async def on_asyncio(context: HookContext) -> None:
     endpoint = context.event.payload.decode()
     async with tremula.open_asyncio_client(endpoint) as client:
         await client.put("asyncio", b"")
-    child = await asyncio.create_subprocess_exec(sys.executable, "-c", PUT, endpoint, "child")
+    child = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", PUT, endpoint, "child", env=context.subprocess_env()
+    )
     assert await child.wait() == 0

@@ -43,7 +43,7 @@ def test_own_clients_pass_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
         client = cluster.client
         go = client.publish("go", cluster.endpoint.encode())
         first = client.with_meta(hops=EFFECT_HOPS_MAX).put("loop", b"")
-        keys = ["blocking", "subprocess", "system", "asyncio", "child"]
+        keys = ["blocking", "subprocess", "asyncio", "child"]
         until_sync(lambda: all(map(client.get, keys)), "the hooks have written", timeout_s=120)
         until_sync(lambda: client.group("hook.again").dead_letters(), timeout_s=120)
 

@@ -177,7 +177,7 @@ def _spin(job: BlockingJob) -> None:
 
 
 async def _sleep(job: Any) -> None:
-    await trio.sleep_forever()
+    await asyncio.Event().wait()
 
 
 @pytest.mark.parametrize("function", [_spin, _sleep])
