@@ -157,8 +157,9 @@ class HooksConfig:
     preload: bool | None = setting(
         boolean,
         None,
-        "Import the code once and fork the processes, instead of importing it in each. By default"
-        " it is `TREMULA_PRELOAD`, and the plain default is `true`, except on macOS.",
+        "Import the code once and fork the processes, instead of importing it in each. It is"
+        " refused if the import leaves a connection open. By default it is `TREMULA_PRELOAD`, or"
+        " else `false`.",
     )
     strict: bool | str | None = setting(
         _strict,

@@ -2,8 +2,8 @@
 
 This is an adapter. `Work`, the loop that claims jobs, deals in attempts, and the pool deals in
 calls. `ProcessExecutor` wraps each attempt in a call, and passes stops and outcomes between them.
-The pool's *template* is the process that has imported the user's code, and its *routes* map job
-names to functions.
+The pool's *template* is the process that forks those for the user's code, and its *routes* map
+job names to functions.
 """
 
 from __future__ import annotations
