@@ -52,6 +52,7 @@ from tremula.runtime.calls.tracebacks import error_text, user_traceback
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import SCALARS, call_blocking, errors_in, resolve
 from tremula.runtime.tasks.clock import current_clock
+from tremula.runtime.tasks.wrong_loop import WrongLoop
 from tremula.values.hazards import HazardError, refusal_behind
 from tremula.values.read_sets import CHECK
 
@@ -387,7 +388,7 @@ class _JobAttempt(_Attempt):
         return replace(failed, final=not is_retried)
 
     def _is_retried(self, error: BaseException) -> bool:
-        if isinstance(error, GiveUp):
+        if isinstance(error, GiveUp | WrongLoop):
             return False
         definition = definition_of(self._function)
         if definition is None or definition.retry_on is None:
