@@ -15,16 +15,14 @@ def arguments_of(function) -> Arguments:
     return definition_of(tremula.job("queue")(function)).arguments
 
 
-def test_released_functions_keep_their_other_parameters() -> None:
-    """Neither a default nor what a decorator passes comes from the payload."""
+def test_an_untyped_function_keeps_its_optional_parameters() -> None:
+    """They come from the payload only if the context is annotated."""
 
     def with_default(job, folder="own"): ...
-    def with_database(job, database): ...
     def typed(job: JobContext, folder: str = "own"): ...
 
-    for function in (with_default, wraps(with_database)(lambda *args: None)):
-        with pytest.raises(TypeError, match="annotate its first parameter"):
-            arguments_of(function).encode(["other"], {})
+    with pytest.raises(TypeError, match="annotate its first parameter"):
+        arguments_of(with_default).encode(["other"], {})
     assert arguments_of(wraps(typed)(lambda *args: None)).encode(["a"], {}) == {"folder": "a"}
 
 

@@ -14,6 +14,7 @@ from tremula.workflows.starting import start_child
 
 DAY = date(2027, 1, 15)
 define = job("q", name="f")
+define_with_db = job("q", name="f", injected=["db"])
 
 
 def by_keyword(function: Any) -> Any:
@@ -61,7 +62,7 @@ def test_an_untyped_job_reads_its_payload(
     def read(job, db):
         return [job.content(), db]
 
-    function = supply(define(read)) if is_above else define(supply(read))
+    function = supply(define_with_db(read)) if is_above else define_with_db(supply(read))
     for payload in ({"to": "ann"}, 7, None):
         assert result_of(fake_cluster, function, submit("q", "f", payload)) == [payload, "db"]
         assert start_child(function, [payload], {}) == submit("q", "f", payload)
@@ -95,7 +96,7 @@ def test_a_typed_job_gets_both_kinds_of_arguments(
         (by_keyword, second),
         (in_front, first),
     ):
-        function = supply(define(inner)) if is_above else define(supply(inner))
+        function = supply(define_with_db(inner)) if is_above else define_with_db(supply(inner))
         for effect in (submit(function, DAY), submit(function, day=DAY)):
             assert result_of(fake_cluster, function, effect) == [2027, "db"]
 
@@ -112,21 +113,23 @@ def test_optional_arguments_follow_a_supplied_one(fake_cluster: FakeCluster) -> 
     def twice(job: JobContext, db, cache, start: date, end: date | None = None):
         return repr((start, end))
 
-    for inner, args in (report, (DAY, DAY)), (send, ("ann", 2)), (after_the_job(twice), (DAY, DAY)):
-        for function in (define(after_the_job(inner)), after_the_job(define(inner))):
+    for inner, args, injected in (
+        (report, (DAY, DAY), ["db"]),
+        (send, ("ann", 2), ["db"]),
+        (after_the_job(twice), (DAY, DAY), ["db", "cache"]),
+    ):
+        declare = job("q", name="f", injected=injected)
+        for function in (declare(after_the_job(inner)), after_the_job(declare(inner))):
             assert result_of(fake_cluster, function, submit(function, *args)) == repr(args)
 
 
-def test_an_ambiguous_call_names_the_alternative(caplog: pytest.LogCaptureFixture) -> None:
-    """It keeps the meaning that it has for a decorator that supplies nothing."""
+def test_a_missing_argument_names_injected() -> None:
+    """The function's decorator may supply it."""
 
-    def unclear(job: JobContext, db, start: date, end: date | int = 0): ...
+    def report(job: JobContext, start: date, db): ...
 
-    function = define(wraps(unclear)(lambda job, *args: partial(unclear, job, "db")(*args)))
-    with pytest.raises(TypeError, match='supplies "db", pass the arguments by keyword'):
-        submit(function, DAY, 2)
-    assert submit(function, DAY, DAY) == submit(function, db=DAY, start=DAY)
-    assert "by keyword" in caplog.text
+    with pytest.raises(TypeError, match="`injected`"):
+        submit(define(by_keyword(report)), DAY)
 
 
 def test_a_wrapper_that_rearranges_its_arguments_supplies_none() -> None:
@@ -169,7 +172,7 @@ class Mailer:
     def of_class(cls, job):
         return job.content()
 
-    @define
+    @define_with_db
     @by_keyword
     def typed(self, job: JobContext, day: date, db: str):
         return day.year

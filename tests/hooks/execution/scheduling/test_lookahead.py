@@ -59,7 +59,9 @@ class Application:
             await trio.sleep(seconds)  # sleep: the function's work, in virtual time
             return None
 
-        self._hook = hook("work", **{"concurrency": 2, "partitions": 2, **options})(work)
+        self._hook = hook("work", loop="trio", **{"concurrency": 2, "partitions": 2, **options})(
+            work
+        )
 
     def run(self, scenario: Callable[[Cluster, Any], Awaitable[None]]) -> None:
         async def play(cluster: Cluster) -> None:

@@ -162,8 +162,8 @@ def test_a_replay_on_the_wrong_loop_waits_for_a_fix(attempts: Callable[[], list[
 
 
 def test_in_the_fake_cluster(attempts: Callable[[], list[str]], fake_cluster: FakeCluster) -> None:
-    """It has a node's default loop."""
-    for function, (needed, _) in JOBS.items():
+    """It has a node's default loop, but runs no workflows."""
+    for function, needed in (app.opens_nursery, "trio"), (app.waits_for_queue, "asyncio"):
         fake_cluster.client.submit("q", function.__name__)
         (ended,) = fake_cluster.run_jobs(function, raise_errors=False)
         assert ended.state == "dead"
@@ -171,7 +171,7 @@ def test_in_the_fake_cluster(attempts: Callable[[], list[str]], fake_cluster: Fa
     fake_cluster.client.publish("asked", b"")
     with pytest.raises(WrongLoop, match='add loop="trio"'):
         fake_cluster.run_hooks(app.on_asked)
-    assert attempts() == [*LINES, "nap"]
+    assert attempts() == ["opens_nursery", "waits_for_queue", "nap"]
 
 
 @pytest.mark.slow

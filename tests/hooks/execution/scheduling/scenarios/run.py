@@ -76,13 +76,13 @@ class Application:
             await self._attempt(context.data, context.store)
 
         if self._scenario.has_jobs:
-            return [job("queue", name="work", **self._scenario.options)(run_job)]
+            return [job("queue", name="work", loop="trio", **self._scenario.options)(run_job)]
         options = {"concurrency": 8, **self._scenario.options}
-        group = HookGroup("group", **options)
+        group = HookGroup("group", loop="trio", **options)
         for name in dict.fromkeys(each.like or each.name for each in self._scenario.streams):
             group.hook(name)(self._function(name))
         idle = [f"idle{number}" for number in range(self._scenario.idle_hooks)]
-        return [group, *(hook(name)(self._function(name)) for name in idle)]
+        return [group, *(hook(name, loop="trio")(self._function(name)) for name in idle)]
 
     def _function(self, name: str) -> Any:
         async def handle(context: HookContext) -> None:
