@@ -37,7 +37,7 @@ async def busy_on_asyncio(run: Run) -> None:
     step.cancel()
 
 
-@workflow("q")
+@workflow("q", loop="trio")
 async def busy_on_trio(run: Run) -> None:
     async def step() -> None:
         await run.step("long", trio.sleep, HOUR_S)

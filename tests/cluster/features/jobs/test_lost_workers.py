@@ -260,7 +260,7 @@ def test_a_job_with_overlap_leaves_a_lost_node() -> None:
     """An idle cluster then writes no heartbeats."""
     started: list[float] = []
 
-    @job("mail", overlap=True)
+    @job("mail", overlap=True, loop="trio")
     async def send(context: JobContext) -> None:
         started.append(trio.current_time())
         await trio.sleep(8)  # sleep: the job's work, in virtual time
