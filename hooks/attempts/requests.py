@@ -38,6 +38,7 @@ def request_of(attempt: Attempt) -> AttemptRequest:
         is_batch=handler.batch_max > 1,
         follows=attempt.earlier.follows,
         values=attempt.earlier.values,
+        expiring=attempt.earlier.expiring,
         runs_once=attempt.is_job and _has_one_attempt(attempt),
         is_leased=attempt.is_leased,
     )

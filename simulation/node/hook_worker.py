@@ -22,7 +22,7 @@ from tremula.client.api.hook_worker.session import HookSession, Message
 from tremula.client.connection.link import Link
 from tremula.errors import TremulaError
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.api.earlier import Earlier, SeriesState
+from tremula.runtime.api.earlier import SeriesState
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Outcome, Succeeded, outcome_to_wire
 from tremula.runtime.calls.series import SERIES_MS_MAX
@@ -91,7 +91,7 @@ class _TaskExecutor:
 
     async def _run_series(self, call: SupervisedCall) -> Outcome | None:
         """Run the call's events until one fails, and return the last outcome."""
-        state = SeriesState(Earlier(call.request.follows, call.request.values))
+        state = SeriesState(call.request.earlier)
         while _may_start(call):
             earlier = state.current
             request = call.request._replace(follows=earlier.follows, values=earlier.values)

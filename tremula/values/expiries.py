@@ -28,7 +28,9 @@ def is_in_row(row: Sequence[Any]) -> bool:
 
 def is_unstated(arguments: Sequence[Any]) -> bool:
     """Return whether a put has no `ttl`, `lease` or `keep_ttl`. Hot path."""
-    return all(each is None for each in (*arguments[_TTL : _TTL + 1], *arguments[_LEASE:]))
+    if len(arguments) > _TTL and arguments[_TTL] is not None:
+        return False
+    return len(arguments) <= _LEASE or all(each is None for each in arguments[_LEASE:])
 
 
 def is_kept(name: str, arguments: Sequence[Any]) -> bool:

@@ -9,7 +9,6 @@ from simulation.node.hook_worker import CURRENT_CALL, HookWorker
 from tremula import HookContext
 from tremula.client import Client
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.api.earlier import Earlier
 from tremula.runtime.calls.attempt import call_async
 from tremula.runtime.calls.deadlines import Deadline
 from tremula.runtime.calls.outcomes import Outcome
@@ -61,7 +60,7 @@ class Worker(HookWorker):
             clients=site,
             scope=deadline.trio_scope(),
             is_batch=request.is_batch,
-            earlier=Earlier(request.follows, request.values),
+            earlier=request.earlier,
         )
         read_keys, is_local = CURRENT_CALL.get().read_keys, has_local_reads()
         context.usage.key_reader = lambda keys, may, done: read_keys(keys, may and is_local, done)

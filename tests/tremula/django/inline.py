@@ -1,6 +1,7 @@
 """The parts of the backend that need no worker. test_inline.py runs them in their own process."""
 
 import socket
+from dataclasses import make_dataclass
 from importlib import import_module
 
 import django
@@ -96,6 +97,25 @@ def visit(context, key):
 async def read_visits(context, key):
     await context.job.client.publish("read", key)
     return await context.job.store.range(prefix=key)
+
+
+Account = make_dataclass("Account", [("balance", int)])
+
+
+@task(takes_context=True, backend="raising")
+def deposit(context):
+    store = context.job.store
+    store.get("account", Account)
+    is_settled = context.job.client.increment("runs") > 2
+    store.put("account", Account(1), keep_unknown=is_settled or None)
+    return context.attempt
+
+
+def test_a_postponed_task_has_not_failed(fake_cluster):
+    """It runs again without using an attempt."""
+    fake_cluster.client.put("account", {"balance": 0, "is_frozen": True})
+    assert deposit.enqueue().return_value == 1
+    assert fake_cluster.client.get("runs", int) == 3
 
 
 def test_eager_tasks_reach_no_cluster(monkeypatch):

@@ -106,6 +106,7 @@ class Store:
         self._reader = reader
         self._known = known
         self._expiring = expiring if isinstance(expiring, set) else set(expiring)
+        self._has_set_expiry = False
         self._is_for_rule = is_for_rule
         self._got: set[str] = set()  # the keys whose values the function has got
         self._is_async = is_async
@@ -249,7 +250,9 @@ class Store:
         """
         value = self._values.to_put(key, value, keep_unknown)
         effect = effects.put(key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
-        self._check_expiry(effect.arguments, self._writes)
+        if key in self._expiring or self._has_set_expiry:
+            self._check_expiry(effect.arguments, self._writes)
+        self._has_set_expiry |= ttl is not None or lease is not None
         return self._write(effect)
 
     def delete(self, key: str) -> None:
@@ -269,6 +272,7 @@ class Store:
 
         A new key gets the `ttl` or `lease`, and an existing one keeps its own.
         """
+        self._has_set_expiry |= ttl is not None or lease is not None
         return self._write(effects.increment(key, amount, ttl=ttl, lease=lease))
 
     def _note_overwrite(self, key: str) -> None:
@@ -486,18 +490,20 @@ def close(store: Store, returned: tuple[Effect, ...] = ()) -> tuple[Effect, ...]
     return (check, *_with_marks(store, writes))
 
 
-def _with_marks(store: Store, writes: Iterable[Effect]) -> Iterator[Effect]:
+def _with_marks(store: Store, writes: Iterable[Effect]) -> list[Effect]:
     """Mark the puts that must keep an expiry which was added after the read. Hot path."""
-    settled: set[object] = set(store._expiring)
+    marked = []
+    settled = set(store._expiring)
     for write in writes:
-        key: Any = write.arguments[0] if write.name in ("put", "delete") else None
-        was_found = store._reads.get(key) is not None or key in store._in_ranges
-        if was_found and key not in settled:
-            if write.name == "put" and expiries.is_unstated(write.arguments):
-                write = Effect("put", expiries.marked(write.arguments))
-            elif not expiries.is_kept(write.name, write.arguments):
+        name = write.name
+        key: Any = write.arguments[0] if name in ("put", "delete") and write.arguments else None
+        if (store._reads.get(key) is not None or key in store._in_ranges) and key not in settled:
+            if name == "put" and expiries.is_unstated(write.arguments):
+                write = Effect(name, expiries.marked(write.arguments))
+            elif not expiries.is_kept(name, write.arguments):
                 settled.add(key)
-        yield write
+        marked.append(write)
+    return marked
 
 
 def prepare(store: Store, returned: Sequence[Effect] = ()) -> list[Effect]:

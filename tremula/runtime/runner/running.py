@@ -22,7 +22,6 @@ from tremula.events.ancestry import ClusterId
 from tremula.jobs.definition import Policy
 from tremula.limits.events import JOB_LOG_BYTES_MAX
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.api.earlier import Earlier
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.attempt import Function, call_sync
 from tremula.runtime.calls.context import attach, context_class
@@ -103,7 +102,7 @@ class Running:
             job=self,
             on_hazard=self._report_hazard,
             is_batch=request.is_batch,
-            earlier=series.state.current if series else Earlier(request.follows, request.values),
+            earlier=series.state.current if series else request.earlier,
         )
 
     # --- calling ---

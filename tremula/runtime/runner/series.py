@@ -14,7 +14,7 @@ from typing import Final
 import msgpack
 
 from tremula.events.event import array_header
-from tremula.runtime.api.earlier import Earlier, SeriesState
+from tremula.runtime.api.earlier import SeriesState
 from tremula.runtime.calls.outcomes import Succeeded, outcome_to_wire
 from tremula.runtime.calls.series import SERIES_AGE_MS_MAX, SERIES_BYTES_MAX, SERIES_MS_MAX
 from tremula.runtime.processes.frames import pack
@@ -41,7 +41,7 @@ class SeriesQueue:
         self.is_open = True
         self.deliveries = request.deliveries  # of the current attempt
         self.token = request.token
-        self.state = SeriesState(Earlier(request.follows, request.values))
+        self.state = SeriesState(request.earlier)
         self._id = call_id
         self._following = deque(request.following)
         self._channel = channel

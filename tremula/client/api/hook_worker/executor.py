@@ -31,7 +31,6 @@ from tremula.client.api.jobs.work.job_thread import JobThread
 from tremula.events.ancestry import ClusterId
 from tremula.runtime.api.context import Clients, HookContext
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.api.earlier import Earlier
 from tremula.runtime.api.key_reader import OnValues
 from tremula.runtime.calls.attempt import Function, call_async, call_sync, log_failure
 from tremula.runtime.calls.context import attach
@@ -100,7 +99,7 @@ class _Attempt:
             job=self,
             on_hazard=call.on_hazard,
             is_batch=request.is_batch,
-            earlier=Earlier(request.follows, request.values),
+            earlier=request.earlier,
         )
 
     def __str__(self) -> str:
