@@ -44,7 +44,7 @@ MACOS_LACKS = {
     socket: "TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_INFO TCP_CONGESTION TCP_QUICKACK SO_PEERCRED"
     " SOCK_NONBLOCK SOCK_CLOEXEC",
     select: "epoll EPOLLIN",
-    time: "CLOCK_BOOTTIME",
+    time: "CLOCK_BOOTTIME pthread_getcpuclockid",
     resource: "prlimit",
 }
 OWN_PACKAGES = ("cluster", "hooks", "pubsub", "simulation", "tremula")

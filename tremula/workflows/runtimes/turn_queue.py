@@ -10,15 +10,18 @@ so a step that wants the GIL gets it about once in a round, however many others 
 This module does no I/O.
 """
 
+from collections.abc import Mapping
 from enum import Enum, auto
-from typing import Final, NamedTuple
+from typing import Final
 
 from tremula.runtime.processes.thread_meter import Sample
 
+ROUND_S: Final = 0.01  # the sampler's pause between two rounds
 # A step computes if it uses this much processor time within this many rounds. Each rival adds one,
 # because the GIL is not fair.
 _COMPUTING_S: Final = 0.01
 _ROUNDS: Final = 8
+_RIVAL_S: Final = 0.001  # of processor time in one round, which is more than polling takes
 _TURNS_MIN: Final = 2  # so that one long step holds up no other
 _UNKNOWN_MAX: Final = 32  # the steps of one function that start on the evidence of earlier ones
 _FULL_LOAD: Final = 0.9  # of a core
@@ -32,11 +35,20 @@ class Activity(Enum):
     WAITING = auto()
 
 
-class Round(NamedTuple):
-    """The state of the whole process in one round."""
+class Round:
+    """One sample of each running step of the process."""
 
-    computing: int  # steps
-    weight: float = 1.0  # less if a busy machine has kept the process from using its time
+    def __init__(self, samples: Mapping[StepLoad, Sample], elapsed_s: float) -> None:
+        self.samples = samples
+        # Steps that have just woken together take many rounds to prove that they compute.
+        self.rivals = {
+            step
+            for step, sample in samples.items()
+            if step.activity is Activity.COMPUTING or sample.used_s >= _RIVAL_S
+        }
+        # A round counts for less if a busy machine has kept the process from using its time.
+        used_s = sum(each.used_s for each in samples.values())
+        self.weight = min((ROUND_S + used_s) / elapsed_s, 1)
 
 
 class StepLoad:
@@ -46,8 +58,8 @@ class StepLoad:
         self.activity = Activity.QUEUED
         self.cores = 0.0  # that it has used in the last round
         self.demand = 0.0  # the cores that it wanted, when it was last found to compute
+        self.sampled_s = 0.0  # the time that its samples cover
         self._lost_s = 0.0
-        self._loss_rate = 0.0
         self._begin_period()
 
     def _begin_period(self) -> None:
@@ -58,12 +70,13 @@ class StepLoad:
         self._delayed_s = 0.0
         self._maybe_lost_s = 0.0
 
-    def add(self, sample: Sample, process: Round) -> None:
-        rivals = process.computing - (self.activity is Activity.COMPUTING)
+    def update(self, process: Round) -> None:
+        sample = process.samples[self]
+        rivals = len(process.rivals) - (self in process.rivals)
         self.cores = sample.used_s / sample.elapsed_s
         share = 1.0 if sample.is_blocked else max(self.cores, 1 / (rivals + 1))
-        self._loss_rate = max(1 - share, 0)
-        self._maybe_lost_s += sample.elapsed_s * self._loss_rate
+        self._maybe_lost_s += sample.elapsed_s * max(1 - share, 0)
+        self.sampled_s += sample.elapsed_s
         self._elapsed_s += sample.elapsed_s
         self._used_s += sample.used_s
         self._delayed_s += sample.delayed_s
@@ -79,9 +92,10 @@ class StepLoad:
             self._lost_s += self._maybe_lost_s * self._used_s / _COMPUTING_S
             self._begin_period()
 
-    def lost_s(self, since_sample_s: float) -> float:
-        """Return the time that it has lost to other steps. A step that waits loses none."""
-        return self._lost_s + self._maybe_lost_s + since_sample_s * self._loss_rate
+    @property
+    def lost_s(self) -> float:
+        """How much of `sampled_s` it has lost to other steps."""
+        return self._lost_s + self._maybe_lost_s
 
 
 class TurnQueue[Step: StepLoad]:
@@ -132,9 +146,9 @@ class TurnQueue[Step: StepLoad]:
         self._holders.pop(step, None)
         self._overtaken.discard(step)
 
-    def add_sample(self, step: Step, sample: Sample, process: Round) -> None:
+    def update(self, step: Step, process: Round) -> None:
         before = step.activity
-        step.add(sample, process)
+        step.update(process)
         if step.activity is before:
             return
         if step.activity is Activity.COMPUTING:

@@ -14,11 +14,10 @@ from typing import Any, Final
 
 from tremula.clocks import while_awake
 from tremula.runtime.processes.resources import core_count
-from tremula.runtime.processes.thread_meter import ThreadMeter, meter_for_this_thread
+from tremula.runtime.processes.thread_meter import Sample, ThreadMeter, meter_for_this_thread
 from tremula.runtime.tasks.callables import running_future
-from tremula.workflows.runtimes.turn_queue import Activity, Round, StepLoad, TurnQueue
+from tremula.workflows.runtimes.turn_queue import ROUND_S, Activity, Round, StepLoad, TurnQueue
 
-_ROUND_S: Final = 0.01
 _QUIET_S: Final = 0.1  # between two rounds while all steps are blocked
 _LINGER_ROUNDS: Final = 10  # without work, after which the thread exits
 _CORES: Final = core_count()  # now, because reading files beside busy threads is slow
@@ -69,9 +68,10 @@ class Turn(StepLoad):
         """The time since its function began, without what it has lost to other steps."""
         if self._began_at is None:
             return 0.0
-        now = while_awake()
-        since_sample_s = 0.0 if self.meter is None else now - self.meter.sampled_at
-        return now - self._began_at - self.lost_s(since_sample_s)
+        elapsed_s = while_awake() - self._began_at
+        if self.meter is not None and _TURNS.has_sampler:  # which busy steps can delay for long
+            elapsed_s = min(elapsed_s, self.sampled_s + _QUIET_S + 2 * ROUND_S)
+        return elapsed_s - self.lost_s
 
 
 class _Turns:
@@ -83,7 +83,7 @@ class _Turns:
     def reset(self) -> None:
         self._lock = threading.Lock()
         self._queues: dict[Hashable, TurnQueue[Turn]] = {}
-        self._has_sampler = False
+        self.has_sampler = False
         self._has_queued = threading.Event()
 
     def add(self, turn: Turn) -> None:
@@ -96,10 +96,11 @@ class _Turns:
             if turn.is_queued:
                 turn.granted = running_future()
                 self._has_queued.set()
-            if not self._has_sampler and self._has_several():
+            if not self.has_sampler and self._has_several():
+                alone = next(each for each in self._running() if each is not turn)
                 # Unlike `threading`, this does not wait for the thread, and so keeps the GIL.
-                _thread.start_new_thread(self._sample_while_needed, ())
-                self._has_sampler = True
+                _thread.start_new_thread(self._run_sampler, (alone,))
+                self.has_sampler = True
 
     def remove(self, turn: Turn) -> None:
         with self._lock:
@@ -113,45 +114,63 @@ class _Turns:
         queues = self._queues.values()
         return len(queues) > 1 or any(len(each.running) > 1 for each in queues)
 
-    def _sample_while_needed(self) -> None:
+    def _run_sampler(self, alone: Turn) -> None:
+        try:
+            self._sample_while_needed(alone)
+        except BaseException:
+            self.has_sampler = False  # or timeouts would wait for its samples
+            raise
+
+    def _sample_while_needed(self, alone: Turn) -> None:
+        """`alone` was the only running step until now."""
         never = threading.Event()  # tests replace `time.sleep`
+        if alone.meter is not None:
+            alone.sampled_s += alone.meter.sample().elapsed_s  # it has lost none of that
+        sampled_at = while_awake()
         idle_rounds = 0
         while True:
-            began_at = while_awake()
-            never.wait(max(_ROUND_S, 2 * sys.getswitchinterval()))
+            never.wait(max(ROUND_S, 2 * sys.getswitchinterval()))
+            now = while_awake()
+            process = Round(self._take_samples(now), max(now - sampled_at, ROUND_S))
+            sampled_at = now
             with self._lock:
+                is_active = self._apply(process)
                 idle_rounds = 0 if self._has_several() else idle_rounds + 1
-                is_active = self._sample(max(while_awake() - began_at, _ROUND_S))
                 if idle_rounds >= _LINGER_ROUNDS:
-                    self._has_sampler = False
+                    self.has_sampler = False
                     return
                 self._has_queued.clear()
             if not is_active and not idle_rounds:
                 self._has_queued.wait(_QUIET_S)
 
-    def _sample(self, elapsed_s: float) -> bool:
-        """Do one round. Return False if all steps are blocked, and none is queued."""
-        queues = self._queues.values()
-        running = [turn for queue in queues for turn in queue.running]
-        young_since = while_awake() - _ROUND_S
-        samples = {
+    def _running(self) -> list[Turn]:
+        return [turn for queue in self._queues.values() for turn in queue.running]
+
+    def _take_samples(self, now: float) -> dict[StepLoad, Sample]:
+        """This may lose the GIL, so it does not hold the lock for which event loops wait."""
+        with self._lock:
+            running = self._running()
+        return {
             turn: turn.meter.sample()
             for turn in running
-            if turn.meter is not None and turn.meter.sampled_at <= young_since
+            if turn.meter is not None and turn.meter.sampled_at <= now - ROUND_S
         }
-        used_s = sum(each.used_s for each in samples.values())
-        process = Round(
-            computing=sum(each.activity is Activity.COMPUTING for each in running),
-            weight=min((_ROUND_S + used_s) / elapsed_s, 1),
-        )
-        for turn, sample in samples.items():
-            self._queues[turn.function_id].add_sample(turn, sample, process)
+
+    def _apply(self, process: Round) -> bool:
+        """Start the steps that a round allows. Return False if all are blocked, and none queued."""
+        running = self._running()
+        is_active = False
+        for turn in running:
+            sample = process.samples.get(turn)
+            is_active |= sample is None or not sample.is_blocked
+            if sample is not None:
+                self._queues[turn.function_id].update(turn, process)
         demand = sum(each.demand for each in running if each.activity is Activity.COMPUTING)
-        for queue in queues:
+        for queue in self._queues.values():
             queue.resize(demand, _CORES)
             _admit(queue)
-        blocked = sum(each.is_blocked for each in samples.values())
-        return blocked < len(running) or any(each.queued for each in queues)
+            is_active |= bool(queue.queued)
+        return is_active
 
 
 def _admit(queue: TurnQueue[Turn]) -> None:

@@ -3,9 +3,8 @@
 import pytest
 
 from tremula.runtime.processes.thread_meter import Sample
-from tremula.workflows.runtimes.turn_queue import Activity, Round, StepLoad, TurnQueue
+from tremula.workflows.runtimes.turn_queue import ROUND_S, Activity, Round, StepLoad, TurnQueue
 
-ROUND_S = 0.01
 BLOCKED = Sample(ROUND_S)
 POLLING = Sample(ROUND_S, used_s=0.00005)
 STARVED = Sample(ROUND_S, is_runnable=True)
@@ -30,9 +29,9 @@ class Process:
             shared = sample._replace(
                 used_s=min(sample.used_s, share_s), delayed_s=min(sample.delayed_s, share_s)
             )
-            process = Round(sum(each.activity is Activity.COMPUTING for each in running))
+            process = Round(dict.fromkeys(running, shared), ROUND_S)
             for step in running:
-                self.queue.add_sample(step, shared, process)
+                self.queue.update(step, process)
             demand = sum(each.demand for each in running if each.activity is Activity.COMPUTING)
             self.queue.resize(demand, self._cores)
             self.queue.admit(self._now)
@@ -96,6 +95,7 @@ def test_a_timeout_omits_only_what_other_steps_have_taken(
 ) -> None:
     """These rounds last for 0.8 s."""
     step = StepLoad()
+    samples = {StepLoad(): computing(0.25) for _ in range(rivals)} | {step: sample}
     for _ in range(80):
-        step.add(sample, Round(rivals + (step.activity is Activity.COMPUTING)))
-    assert step.lost_s(0) == pytest.approx(lost_s, abs=0.1)
+        step.update(Round(samples, ROUND_S))
+    assert step.lost_s == pytest.approx(lost_s, abs=0.1)
