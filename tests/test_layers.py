@@ -83,7 +83,7 @@ IO_MODULES = {
     " fake_state fake_topics local_cluster node_program redirection worker_main",
     "tremula/workflows": "attempt decorator failures fingerprints",
     "tremula/workflows/runtimes": "asyncio_timers blocking on_asyncio on_trio step_thread"
-    " trio_task_order",
+    " trio_task_order turns",
     "tremula/private_names": "of_asyncio of_trio",
     "tremula/runtime/calls": "context deadlines hazard_reporter logs output tracebacks",
     "tremula/runtime/tasks": "asyncio_thread callables callback_result cancel_signal causes"
