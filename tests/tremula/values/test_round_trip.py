@@ -130,7 +130,9 @@ def test_a_time_outside_a_class_is_stored_as_in_earlier_releases(
     assert "use a dataclass to keep its zone" in caplog.text
 
 
-@pytest.mark.parametrize("hint", [Any, int, dict, PERIOD, MEETING | None, str | None, bytes | None])
+@pytest.mark.parametrize(
+    "hint", [Any, int, dict, PERIOD, MEETING | None, str | None, bytes | None], ids=str
+)
 def test_none_is_read_as_it_was_put(hint: Any) -> None:
     """Only a type that asks for nothing but a string or bytes gets those."""
     assert read(None, hint) is None
