@@ -310,7 +310,7 @@ def test_a_total_of_the_differences_is_exact_on_nodes() -> None:
 
 @hook(keys="loop/")
 async def again(context: HookContext, change: Change[int]) -> Effect:
-    return effects.put(change.key, (change.new or 0) + 1)
+    return effects.put(change.key, (await context.store.get(change.key, int) or 0) + 1)
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from django.core.checks import run_checks
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, override_settings
 
-from tremula import LimitExceeded, Rejected, Retry, Schedule, Snooze
+from tremula import HazardError, LimitExceeded, Rejected, Retry, Schedule, Snooze
 from tremula.testing import FakeCluster, LocalCluster
 
 EAGER = "tremula.django.eager.EagerBackend"
@@ -44,6 +44,12 @@ def flaky(context, failures, error="OSError"):
     if context.attempt <= failures:
         raise {"OSError": OSError(), "Retry": Retry("1h"), "Snooze": Snooze("1h")}[error]
     return echo.enqueue(context.attempt).return_value
+
+
+@options.job_options(retry_on=[Exception])
+@task(takes_context=True)
+def calls_without_a_key(context):
+    context.job.client.call("charge")
 
 
 @task
@@ -195,6 +201,11 @@ def test_eager_tasks_have_their_options():
     assert flaky.using(backend="raising").enqueue(2).return_value == 3
     with pytest.raises(KeyError):
         flaky.using(backend="raising").enqueue(1, "unlisted")
+
+
+def test_a_refused_task_is_not_retried():
+    failed = calls_without_a_key.get_result(calls_without_a_key.enqueue().id)
+    assert (failed.attempts, failed.errors[-1].exception_class) == (1, HazardError)
 
 
 def test_eager_time_is_skipped():

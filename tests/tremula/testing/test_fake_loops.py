@@ -8,7 +8,10 @@ from tremula.testing import FakeCluster
 
 def test_two_hooks_that_rewrite_a_key_are_named(fake_cluster: FakeCluster) -> None:
     """The run fails early, although the number of events doubles in each round."""
-    hooks = [hook("hooks.kv.>", name=name)(lambda context: put("k", "")) for name in "ab"]
+    hooks = [
+        hook("hooks.kv.>", name=name)(lambda context: put("k", context.store.get("k", bytes)))
+        for name in "ab"
+    ]
     fake_cluster.client.put("k", "")
     with pytest.raises(RuntimeError, match='a loop of "a", "b" on key "k"'):
         fake_cluster.run_hooks(*hooks)

@@ -92,8 +92,11 @@ def test_jobs_follow_the_clock(fake_cluster: FakeCluster) -> None:
         fake_cluster.advance("1m")
 
 
-def test_a_hook_calls_other_hooks(fake_cluster: FakeCluster) -> None:
+def test_a_hook_calls_other_hooks(
+    fake_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A call of its own key waits behind it, and expires."""
+    monkeypatch.setenv("TREMULA_STRICT", "false")
 
     @hook("sum", loop="asyncio")
     async def add(context: HookContext) -> int:

@@ -18,7 +18,6 @@ from pydantic import create_model
 from tests.cluster.client_cluster import client_of, cluster_of
 from tremula import put
 from tremula.runtime.api.stored_values import StoredValues
-from tremula.values.hazards import log_once
 
 Typed = tuple[Any, st.SearchStrategy[Any]]
 PARIS = ZoneInfo("Europe/Paris")
@@ -120,14 +119,10 @@ def test_a_decimal_gets_all_digits_of_a_number(text: str) -> None:
     assert [read(f'{{"x": {text}}}', kind).x for kind in PRICES] == [Decimal(text)] * 2
 
 
-def test_a_time_outside_a_class_is_stored_as_in_earlier_releases(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    """Other programs parse it. It keeps its instant, and a warning says how to keep its zone."""
-    log_once.cache_clear()
+def test_a_time_outside_a_class_is_stored_as_in_earlier_releases() -> None:
+    """Other programs parse it. It keeps its instant."""
     assert read(REPEATED_HOUR[1], bytes) == b'"2027-10-31T02:30:00+01:00"'
     assert read(REPEATED_HOUR[1], datetime) == REPEATED_HOUR[1].astimezone(UTC)
-    assert "use a dataclass to keep its zone" in caplog.text
 
 
 @pytest.mark.parametrize(

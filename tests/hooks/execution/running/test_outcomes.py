@@ -147,7 +147,7 @@ async def test_a_handler_that_writes_what_it_watches_is_stopped(clock: MockClock
     """A causation chain stops at the hop limit, and its last event becomes a dead letter."""
 
     async def echoes(context: HookContext) -> list[Effect]:
-        return [effects.put("k", b"again")]
+        return [effects.put(f"{context.key}+", b"again")]
 
     async with running_fleet() as fleet:
         fleet.add_handler("h", echoes)
