@@ -76,7 +76,9 @@ class Application:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
 
-    def start(self, source: str, concurrency: int = 1, preload: bool = False, **files: str) -> None:
+    def start(
+        self, source: str, *flags: str, concurrency: int = 1, preload: bool = False, **files: str
+    ) -> WorkerProcess:
         self._concurrency = concurrency
         self.write(source, **files)
         variables = {"PYTHONPATH": f"{ROOT}:{self.code}"}
@@ -88,10 +90,11 @@ class Application:
             command = ["current/manage.py", "tremula_worker", f"--concurrency={concurrency}"]
         else:
             command = [*SUPERVISED, "app.tasks", f"--concurrency={concurrency}"]
-        self.process = WorkerProcess(self._address, self.folder, *command, **variables)
+        self.process = WorkerProcess(self._address, self.folder, *command, *flags, **variables)
         self._stack.callback(lambda: print(self.process.log))
         self._stack.enter_context(self.process)
         self.client = self._stack.enter_context(open_client(self._address))
+        return self.process
 
     def submit(self, *args: object, **options: Any) -> Any:
         if self.supervisor == "node":

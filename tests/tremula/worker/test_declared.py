@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.cli_node import run
 from tests.harness.waiting import TIMEOUT_S, until_sync
 from tests.harness.worker_processes import HOOKS_READY, WorkerProcess
 from tremula import Client, JobContext, job
@@ -103,11 +102,11 @@ def check_tempting(client: Client, *, preloads: bool) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("preload", ["", "preload = false"])
+@pytest.mark.parametrize("preload", ["", "preload = true"])
 def test_a_node_follows_only_declarations(folder: Path, preload: str) -> None:
     """Neither shared globals nor a call of `asyncio.run` change where a function runs."""
     with on_node(folder, TEMPTING, preload) as cluster:
-        check_tempting(cluster.client, preloads=not preload)
+        check_tempting(cluster.client, preloads=bool(preload))
         assert cluster.client.hooks.info("alone")["process"] == "a process of its own"
         assert "declare how" not in cluster.log()
     assert (folder / "output").read_text() == "line"
@@ -118,7 +117,7 @@ def test_a_worker_follows_only_declarations(folder: Path, address: str, client: 
     """It also says how each function runs."""
     with in_worker(address, folder, TEMPTING) as worker:
         worker.wait_for(HOOKS_READY)
-        check_tempting(client, preloads=True)
+        check_tempting(client, preloads=False)
         assert worker.stop() == 0
     assert "on_loop: runs in a process for async jobs (the default), on asyncio" in worker.log
     assert "WARNING" not in worker.log

@@ -61,9 +61,8 @@ def test_a_blocked_log_stops_no_time_limit(address: str, client: Client, tmp_pat
 def test_the_old_code_stays_after_a_failed_reload(
     address: str, client: Client, tmp_path: Path
 ) -> None:
-    """The import starts a thread, as numpy's does, so that each new process imports the code."""
-    thread = "from threading import *; Thread(target=Event().wait, daemon=True).start()"
-    write_job(tmp_path, "reloads", "1", thread)
+    """New processes still import it."""
+    write_job(tmp_path, "reloads", "1")
     with WorkerProcess(address, tmp_path, *SUPERVISED, "app", "--max-jobs=1", "--reload") as worker:
         worker.wait_for("running up to")
         (tmp_path / "app.py").write_text("def (")

@@ -231,6 +231,7 @@ def test_a_new_process_runs_the_code_of_its_supervisor(app: Application) -> None
     app.write("def (", settings="def (", **release(22))
     expect(1)
     shutil.rmtree(app.folder / "release")
+    expect(1)
     (app.folder / "next").mkdir()
     app.code.unlink()
     app.code.symlink_to("next")

@@ -5,76 +5,22 @@ import gzip
 import random
 import signal
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
-from secrets import token_hex
 from typing import Any
 
 import pytest
 
-from tests.harness.ports import free_port_numbers
 from tests.harness.waiting import until_sync
-from tests.harness.worker_processes import SUPERVISED, WorkerProcess
-from tremula import Client, JobFailed
+from tests.tremula.worker.applications import Application
+from tremula import JobFailed
 
 pytestmark = pytest.mark.slow
 
-AS_JOB = """
-from tremula import job
-@job("{queue}", "app.tasks.run")
-def run(job, args: list): return dict(value=work(*args))
-"""
-AS_TASK = """
-from tremula.django.framework import base
-@base.task
-def run(*args): return work(*args)
-"""
-SETTINGS = """
-INSTALLED_APPS = ["tremula.django", "app"]
-BACKEND = "tremula.django.backend.TremulaBackend"
-TASKS = dict(default=dict(BACKEND=BACKEND, OPTIONS=dict(QUEUE_PREFIX="{prefix}")))
-"""
 
-
-class App:
-    """Runs the function `work` of some source code, as a job or as a Django task."""
-
-    def __init__(self, kind: str, address: str, client: Client, folder: Path) -> None:
-        self.workers = ExitStack()
-        self._kind = kind
-        self._address = address
-        self._client = client
-        self._folder = folder
-        self._prefix = token_hex(4)
-        self._queue = f"{self._prefix}default"
-
-    def start(self, source: str, *flags: str, settings: str = "") -> WorkerProcess:
-        package = self._folder / "app"
-        package.mkdir()
-        (package / "__init__.py").touch()
-        if self._kind == "django":
-            source += AS_TASK
-            (package / "models.py").write_text("from app import tasks")  # also in the supervisor
-            (package / "settings.py").write_text(SETTINGS.format(prefix=self._prefix) + settings)
-            command = ["-m", "django", "tremula_worker", "--settings=app.settings"]
-        else:
-            source += AS_JOB.format(queue=self._queue)
-            command = [*SUPERVISED, "app.tasks"]
-        (package / "tasks.py").write_text(source)
-        worker = WorkerProcess(self._address, self._folder, *command, "--concurrency=1", *flags)
-        self.workers.callback(lambda: print(worker.log))
-        return self.workers.enter_context(worker)
-
-    def run(self, *args: object) -> Any:
-        job = self._client.submit(self._queue, "app.tasks.run", {"args": args}, max_attempts=1)
-        return job.wait(timeout="90s")["value"]
-
-
-@pytest.fixture(params=["plain", "django"])
-def app(request: Any, address: str, client: Client, tmp_path: Path) -> Iterator[App]:
-    app = App(request.param, address, client, tmp_path)
-    with app.workers:
-        yield app
+@pytest.fixture(params=["worker", "django"])
+def app(request: Any, address: str, tmp_path: Path) -> Iterator[Application]:
+    with Application(request.param, address, tmp_path) as application:
+        yield application
 
 
 ALARM = """
@@ -83,7 +29,7 @@ def work(): return signal.alarm(600)
 """
 
 
-def test_no_job_inherits_an_alarm(app: App) -> None:
+def test_no_job_inherits_an_alarm(app: Application) -> None:
     """The process cancels it after the job that has set it."""
     worker = app.start(ALARM)
     assert [app.run(), app.run()] == [0, 0]
@@ -102,7 +48,7 @@ def work(name):
 """
 
 
-def test_each_process_calls_the_exit_functions(app: App, tmp_path: Path) -> None:
+def test_each_process_calls_the_exit_functions(app: Application, tmp_path: Path) -> None:
     """They save its data when it is replaced, and when the worker stops."""
     worker = app.start(EXIT_FUNCTIONS, "--max-jobs=2")
     (first,) = {app.run(name) for name in "ab"}
@@ -119,8 +65,8 @@ def work(): return unseeded.random(), seeded.random()
 """
 
 
-@pytest.mark.parametrize("app", ["plain"], indirect=True)
-def test_processes_draw_different_numbers(app: App) -> None:
+@pytest.mark.parametrize("app", ["worker"], indirect=True)
+def test_processes_draw_different_numbers(app: Application) -> None:
     """A chosen seed still applies."""
     app.start(GENERATORS, "--max-jobs=1")
     first, second = app.run(), app.run()
@@ -147,7 +93,7 @@ def work(name):
 
 
 @pytest.mark.costly
-def test_threads_and_compressed_files_are_finished(app: App, tmp_path: Path) -> None:
+def test_threads_and_compressed_files_are_finished(app: Application, tmp_path: Path) -> None:
     """The processes before and after a reload each write a whole stream."""
     worker = app.start(BACKGROUND)
     app.run("a")
@@ -163,7 +109,7 @@ def test_threads_and_compressed_files_are_finished(app: App, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("app", ["django"], indirect=True)
-def test_django_reports_what_its_processes_lose(app: App) -> None:
+def test_django_reports_what_its_processes_lose(app: Application) -> None:
     """An aborted task sends no signal."""
     source = "import os, signal\ndef work(stop): os.kill(os.getpid(), signal.Signals[stop])"
     worker = app.start(source)

@@ -248,14 +248,17 @@ def test_a_change_during_the_first_load(start: Start, client: Client, tmp_path: 
     """The import replaces its own file with an older one, as a deploy might at that moment."""
     code = 'from tremula import job\n@job("harm")\ndef version(job): return {}\n'
     (tmp_path / "next").write_text(code.format(2))
-    (tmp_path / "app.py").write_text(code.format(1) + 'import os; os.rename("next", "app.py")')
+    deploy = 'import os; os.path.exists("next") and os.rename("next", "app.py")'
+    (tmp_path / "app.py").write_text(code.format(1) + deploy)
     start("--reload", module="app").wait_for("running up to", 2)
     assert client.submit("harm", "version").wait(timeout=LONG) == 2
 
 
 def test_a_removal_during_the_first_load(start: Start, tmp_path: Path) -> None:
     """The worker loads again, and finds that the module is missing."""
-    (tmp_path / "plugin.py").write_text("import os; os.remove(__file__)")
+    (tmp_path / "plugin.py").write_text(
+        "import os; os.path.exists(__file__) and os.remove(__file__)"
+    )
     (tmp_path / "app.py").write_text(f"import plugin{ONE_AT_A_TIME}")
     start("--reload", module="app").wait_for("No module named 'plugin'")
 
@@ -363,9 +366,8 @@ def test_bad_code_fails_the_start(start: Start, tmp_path: Path, code: str, messa
 
 
 def test_a_deploy_in_place(start: Start, client: Client, tmp_path: Path) -> None:
-    """A process that imports newer code runs no job with the wrong function. SIGHUP reloads."""
-    head = "import threading\nfrom tremula import job\n"
-    head += "threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
+    """New functions on disk change nothing until SIGHUP."""
+    head = "from tremula import job\n"
 
     def deploy(*names: str) -> None:
         functions = [f'@job("harm")\ndef {each}(job): return "{each}"\n' for each in names]
@@ -378,7 +380,7 @@ def test_a_deploy_in_place(start: Start, client: Client, tmp_path: Path) -> None
     assert client.submit("harm", "greet").wait(timeout=LONG) == "greet"
     deploy("other")
     worker.process.send_signal(signal.SIGHUP)
-    worker.wait_for("running up to", 3)
+    worker.wait_for("running up to", 2)
     assert client.submit("harm", "other").wait(timeout=LONG) == "other"
 
 

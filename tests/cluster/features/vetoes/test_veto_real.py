@@ -204,9 +204,9 @@ async def test_a_failed_handler_host_affects_only_its_rules(tmp_path: Path) -> N
     async with cluster, cluster.client() as client:
         assert await verdict(client, "texts/1", "a bad word") == "no bad words"
         await until(partial(is_allowed, client, "texts/1", "a word"))
-        (host,) = hosts_of(cluster.nodes["a"].pid)
-        os.kill(host, signal.SIGSTOP)
-        await until(partial(is_stopped, host), "the handler host has stopped")
+        for host in hosts_of(cluster.nodes["a"].pid):  # one is the spare
+            os.kill(host, signal.SIGSTOP)
+            await until(partial(is_stopped, host), "the handler host has stopped")
         assert "no answer within 500 ms" in await refuses(client, "texts/2", "a word")
         assert await client.put("notes/1", "a bad word") > 0
         assert await client.put("others/1", "a bad word") > 0

@@ -91,17 +91,21 @@ class Command(ServiceCommand):
     def _supervise(self, workers: list[Worker], options: dict[str, Any]) -> None:
         # Windows cannot import these.
         from tremula.runtime.interpreter.sockets import release_ports
+        from tremula.runtime.runner.template_main import given_role
         from tremula.worker.script_main import template_command
         from tremula.worker.supervisor import supervise
         from tremula.worker.worker_site import take_role
 
-        command = [*map(str, get_child_arguments()), f"--worker-id={options['worker_id']}"]
+        command: list[str] = []
+        if given_role() is None:  # otherwise a deploy may have removed `manage.py` by now
+            arguments = [*map(str, get_child_arguments()), f"--worker-id={options['worker_id']}"]
+            command = template_command(arguments)
         selection = [options["queues"], options["task"], options["backend"]]
         prefixes = sorted({each.queue_prefix for each in tremula_backends().values()})
         selects_tasks = any(selection)
         program = program_of(
             workers,
-            template_command(command),
+            command,
             options["task"],
             options["hook"],
             selects_tasks=selects_tasks,
