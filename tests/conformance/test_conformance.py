@@ -502,6 +502,8 @@ def test_the_retry_of_a_dead_debounced_job_is_reported(client: Client) -> None:
     assert ["old payload" in each["log"] for each in failures] == [False, True]
 
 
-def test_an_alarm_does_not_outlive_its_job(client: Client) -> None:
+def test_an_alarm_does_not_outlive_its_job(client: Client, place: str) -> None:
     """The next job finds none."""
+    if place == "threads":
+        pytest.skip("in client.work, the alarm may be the program's own")
     assert [client.submit(jobs.sets_an_alarm).wait(timeout=LONG) for _ in range(2)] == [0, 0]

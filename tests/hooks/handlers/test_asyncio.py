@@ -25,7 +25,7 @@ from tremula import hook, put
 @hook()
 async def sleeps(context):
     await asyncio.sleep(float(context.event.value))
-    return put("k", "v")
+    return put("slept", "v")
 
 returns_coroutine = hook(name="returns_coroutine")(lambda context: sleeps(context))
 
@@ -91,7 +91,7 @@ async def test_an_asyncio_handler_fails_alone(tmp_path: Path) -> None:
             assert (outcome.kind, outcome.final) == (FailureKind.ERROR, is_final)
             assert text in outcome.error
         for name in ("sleeps", "returns_coroutine"):
-            assert await run(host, name, "0.001") == Succeeded((put("k", "v"),))
+            assert await run(host, name, "0.001") == Succeeded((put("slept", "v"),))
             cancelled = Failed("cancelled at its timeout of 200 ms", kind=FailureKind.TIMEOUT)
             outcome = await run(host, name, "600", timeout_ms=200)
             assert replace(outcome, output="") == cancelled  # a stop may add where it was
