@@ -10,21 +10,28 @@ STEPS = 20
 WRITES = "hooks.kv.write_committed"
 
 
+def rewrite(context: HookContext, key: str, step: int) -> None:
+    entry = context.client.get(key)
+    assert entry is not None
+    context.client.put(key, step, expected_revision=entry.mod_revision)
+
+
 @hook(WRITES, filter='event.key.startsWith("long/")', start="earliest", max_hops=STEPS)
 def machine(context: HookContext) -> Effect | None:
     key, step = str(context.key), int(context.content()) + 1
     if step > STEPS:
         return None
     if key == "long/effect":
+        context.store.get(key)
         return put(key, step)
     if key == "long/store":
         context.store.get(key)
         context.store.put(key, step)
     elif key == "long/client":
-        context.client.put(key, step)
+        rewrite(context, key, step)
     else:
         with ThreadPoolExecutor() as pool:
-            pool.submit(context.client.put, key, step).result()
+            pool.submit(rewrite, context, key, step).result()
     return None
 
 
@@ -39,8 +46,9 @@ def undeclared(context: HookContext) -> Effect | None:
     if step > STEPS:
         return None
     if key == "short/effect":
+        context.store.get(key)
         return put(key, step)
-    context.client.put(key, step)
+    rewrite(context, key, step)
     return None
 
 
