@@ -166,7 +166,7 @@ class Machine:
         self.registry: Registry | None = None
         self.options: Options | None = None  # the source of some configuration settings
         self.labels: Mapping[str, str] = {}
-        self.has_local_reads = False
+        self.has_local_reads = True
         self.handlers = ""  # permanent tables of its configuration file
         self._hooks: str | None = None  # tables set by `rewrite_hooks`
         self.frozen_until_s = 0.0  # the end of its last freeze
@@ -394,7 +394,7 @@ class Machine:
         cluster = f"join = [{joins}]" if self._joins else f"peers = [{peers}]"
         ttl_ms = self.options.member_ttl_ms if self.options else 10_000
         labels = ", ".join(f"{json.dumps(k)} = {json.dumps(v)}" for k, v in self.labels.items())
-        hooks = "[hooks]\nlocal_reads = true\n" if self.has_local_reads else ""
+        hooks = "" if self.has_local_reads else "[hooks]\nlocal_reads = false\n"
         return (
             f'[node]\nname = "{self.name}"\ndata_dir = "data"\n'
             f"labels = {{{labels}}}\n"

@@ -377,7 +377,6 @@ async def test_box_office(tmp_path: Path) -> None:
         await office.do("! cluster workflow wait sales redeem/1")
         timeline = await office.run_documented("cluster workflow show sales redeem/1")
         assert "call give back: completed" in timeline
-    office.environment |= {"TREMULA_DEFAULTS": "0.9"}
     assert "3 passed" in await office.do("python3 -m pytest")
 
 

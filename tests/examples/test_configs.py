@@ -65,7 +65,6 @@ def prepare(cluster: RealCluster, name: str) -> Path:
         )
     node = cluster.nodes[name]
     node.settings = f'[hooks]\ndirectory = "{folder}"\nrequired = true\n'
-    node.settings += 'defaults = "0.9"\n'
     node.environment = {"TREMULA_EXAMPLES": str(output)}
     return output
 

@@ -408,7 +408,7 @@ def test_a_job_sees_the_cache_that_a_hook_clears(tmp_path: Path) -> None:
     """The recipe declares that they share a process."""
     (source,) = (each for each in blocks("python") if "def forget_prices(" in each)
     (tmp_path / "quotes.py").write_text(source.replace("prices/", f"{tmp_path}/"))
-    settings = '[hooks]\nruntime = "declared"\nmodules = ["quotes"]'
+    settings = '[hooks]\nmodules = ["quotes"]'
     with running_node(tmp_path, settings) as endpoint, open_client(endpoint) as client:
         until_sync(lambda: client.hooks.info("forget_prices")["members"])
         for cents in (120, 130):

@@ -40,13 +40,10 @@ def on_trio(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.costly
-@pytest.mark.parametrize("defaults", [pytest.param("", marks=pytest.mark.full), "0.9"])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nothing_waits_unseen(seed: int, defaults: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_waits_unseen(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The seed chooses the order of the operations, their functions and their remedies."""
-    monkeypatch.setenv("TREMULA_DEFAULTS", defaults)
-    if defaults:  # so that the number of runs settles within half of the month
-        monkeypatch.setenv("TREMULA_KEEP_RUNS", "5d")
+    monkeypatch.setenv("TREMULA_KEEP_RUNS", "5d")  # so that the runs settle within half a month
     model.run(seed)
 
 

@@ -21,7 +21,6 @@ from tremula.testing import LocalCluster
 
 pytestmark = pytest.mark.slow
 LONG = f"{TIMEOUT_S:.0f}s"
-DEFAULTS = {"TREMULA_DEFAULTS": "0.9"}
 MODULE = gated_jobs.__name__
 SUPERVISED = ("-m", "tremula.worker")
 IN_PROGRAM = f"""
@@ -114,7 +113,7 @@ def check_hundred_runs(gates: Gates, processes_max: int) -> None:
 )
 def test_a_hundred_runs_wait_together(gates: Gates, command: tuple[str, ...]) -> None:
     """They do so in async steps and in sync ones, and share the processes."""
-    gates.start(*command, **DEFAULTS)
+    gates.start(*command)
     check_hundred_runs(gates, core_count())
 
 
@@ -123,7 +122,7 @@ def test_a_hundred_runs_wait_together_on_a_node(
 ) -> None:
     """The node's declarations also reach the workers of the test fixture."""
     monkeypatch.setenv("GATES", str(tmp_path))
-    with LocalCluster(hooks=[MODULE], config='[hooks]\ndefaults = "0.9"') as cluster:
+    with LocalCluster(hooks=[MODULE]) as cluster:
         gates = Gates(cluster.client, cluster.endpoint, tmp_path, ExitStack())
         gates.queue = gated_jobs.QUEUE
         check_hundred_runs(gates, 1)
@@ -143,7 +142,7 @@ def test_sync_jobs_keep_their_limit_beside_async_ones(gates: Gates) -> None:
     sync_processes = gates.begun("sync", 2)
     assert len({*sync_processes} - {*gates.begun("async", 20)}) == 2
     assert gates.leased() == ids(waiting + blocking[:2])
-    second = gates.start(*SUPERVISED, MODULE, "--concurrency=3", **DEFAULTS)
+    second = gates.start(*SUPERVISED, MODULE, "--concurrency=3")
     assert set(gates.begun("sync", 5)[2:]) <= set(second.pids())
     assert gates.leased() == ids(waiting + blocking[:5])
     first.process.terminate()
@@ -187,7 +186,7 @@ def test_a_crash_costs_no_attempt_and_spares_jobs_that_run_once(gates: Gates) ->
 @pytest.mark.skipif(core_count() < 2, reason="async jobs have only one process")
 def test_new_jobs_avoid_a_blocked_loop(gates: Gates) -> None:
     """They do so although its process has the fewest jobs."""
-    gates.start(*SUPERVISED, MODULE, **DEFAULTS)
+    gates.start(*SUPERVISED, MODULE)
     gates.submit("blocks_loop", "blocked")
     gates.begun("blocked", 1)
     for count in range(1, core_count() + 3):
@@ -227,7 +226,7 @@ def test_async_django_tasks_wait_together(gates: Gates, flags: list[str]) -> Non
     (gates.folder / "shop").mkdir()
     (gates.folder / "shop" / "tasks.py").write_text(TASKS)
     (gates.folder / "manage.py").write_text(MANAGE)
-    gates.start("manage.py", "tremula_worker", *flags, **DEFAULTS)
+    gates.start("manage.py", "tremula_worker", *flags)
     task = submit(gates.queue, "shop.tasks.waits", {"args": ["task"]})
     handles = gates.client.submit_many([task] * 12)
     assert len(set(gates.begun("task", 12))) <= core_count()

@@ -82,12 +82,12 @@ def test_a_late_event_charges_no_order_again() -> None:
             assert (found["kind"], found["run_id"], found["state"]) == ("run", "42", "completed")
             assert await charges_after("24d") == 2
 
-    simulate(scenario, TREMULA_DEFAULTS="0.9")
+    simulate(scenario)
 
 
 @pytest.mark.parametrize(
     ("variables", "job_hours"),
-    [({}, 1), ({"TREMULA_DEFAULTS": "0.9"}, 24), ({"TREMULA_KEEP_JOBS": "2h"}, 2)],
+    [({}, 24), ({"TREMULA_KEEP_JOBS": "2h"}, 2)],
 )
 def test_the_function_or_else_the_project_decides(
     variables: dict[str, str], job_hours: int
@@ -120,7 +120,7 @@ def test_an_explicit_unique_outlasts_a_restart() -> None:
                 assert run.is_new
                 await cluster.advance("26h")
 
-    simulate(scenario, TREMULA_DEFAULTS="0.9")
+    simulate(scenario)
 
 
 def test_a_retried_parent_gets_the_result_of_its_trimmed_child() -> None:
@@ -143,4 +143,4 @@ def test_a_retried_parent_gets_the_result_of_its_trimmed_child() -> None:
             await run.retry()
             assert await run.wait() == "paid"
 
-    simulate(scenario, TREMULA_DEFAULTS="0.9")
+    simulate(scenario)

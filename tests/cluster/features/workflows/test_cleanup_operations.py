@@ -24,7 +24,7 @@ def test_a_mark_precedes_its_step_and_goes_with_its_run() -> None:
     for name in ("next", "later"):
         run.step(name, None, None, None, [*CALL, True, [1, 99]])
     assert select(run.driver, "number, swallowed_at FROM workflow_cleanups") == (1, 2)
-    assert cleanups.rule_of(run.driver.connection, run.id) == (False, False)
+    assert cleanups.rule_of(run.driver.connection, run.id) == (False, False, True)
     run.settle("ack", None)
     run.driver.do("queue.remove", "q")
     drain(run.driver)
