@@ -20,6 +20,7 @@ from tremula.workflows.runtimes.turn_queue import ROUND_S, Activity, Round, Step
 
 _QUIET_S: Final = 0.1  # between two rounds while all steps are blocked
 _LINGER_ROUNDS: Final = 10  # without work, after which the thread exits
+_IDLE_MAX: Final = 256  # queues that are kept, so that quick steps need not prove it in each burst
 _CORES: Final = core_count()  # now, because reading files beside busy threads is slow
 
 
@@ -83,6 +84,7 @@ class _Turns:
     def reset(self) -> None:
         self._lock = threading.Lock()
         self._queues: dict[Hashable, TurnQueue[Turn]] = {}
+        self._idle: dict[Hashable, TurnQueue[Turn]] = {}  # the oldest first
         self.has_sampler = False
         self._has_queued = threading.Event()
 
@@ -90,7 +92,8 @@ class _Turns:
         with self._lock:
             queue = self._queues.get(turn.function_id)
             if queue is None:
-                queue = self._queues[turn.function_id] = TurnQueue()
+                queue = self._idle.pop(turn.function_id, None) or TurnQueue()
+                self._queues[turn.function_id] = queue
             queue.queued[turn] = None
             _admit(queue)
             if turn.is_queued:
@@ -108,7 +111,9 @@ class _Turns:
                 queue.remove(turn)
                 _admit(queue)
                 if not queue.running:
-                    del self._queues[turn.function_id]
+                    self._idle[turn.function_id] = self._queues.pop(turn.function_id)
+                    if len(self._idle) > _IDLE_MAX:
+                        del self._idle[next(iter(self._idle))]
 
     def _has_several(self) -> bool:
         queues = self._queues.values()

@@ -63,10 +63,12 @@ def run_together(endpoint: str, function: Any, count: int) -> list[Any]:
 @contextmanager
 def turns_taken(function: Callable[..., Any]) -> Iterator[Callable[[], list[turns.Turn]]]:
     """Hold all turns of a function. Yield a function that lists the queued ones."""
-    held = [turns.Turn(), turns.Turn()]
+    held: list[turns.Turn] = []
     try:
-        for turn in held:
-            turn.request(function)
+        while not held or not held[-1].is_queued:
+            held.append(turns.Turn())
+            held[-1].request(function)
+        held.pop().end()
         yield lambda: list(turns._TURNS._queues[held[0].function_id].queued)
     finally:
         for turn in held:
