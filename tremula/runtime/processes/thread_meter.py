@@ -52,7 +52,7 @@ class ThreadMeter:
 def meter_for_this_thread() -> ThreadMeter:
     """Hot path."""
     if hasattr(time, "pthread_getcpuclockid"):
-        return _LinuxMeter()
+        return _LinuxMeter(time.pthread_getcpuclockid(threading.get_ident()))
     return _MachMeter() if _has_mach() else ThreadMeter()
 
 
@@ -64,10 +64,9 @@ class _Totals(NamedTuple):
 class _LinuxMeter(ThreadMeter):
     """The thread and each subprocess have a folder in /proc."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: int) -> None:
         super().__init__()
-        assert sys.platform != "darwin", "it has no such clocks"
-        self._clock = time.pthread_getcpuclockid(threading.get_ident())
+        self._clock = clock
         self._folder = f"/proc/self/task/{threading.get_native_id()}"
         self._totals = {self._folder: _Totals(time.clock_gettime(self._clock), None)}
         self._is_asleep = False
