@@ -190,13 +190,13 @@ async def _call(function: Function, context: HookContext, attempt: Attempt) -> O
     with trio.move_on_at(scope.deadline):
         async with forward_cancellation(attempt, scope.cancel):
             outcome = await deadline.under_trio(begun, context)
-            if _was_kept_from_asyncio(function, outcome):
+            if _was_kept_from_asyncio(outcome, function):
                 return replace(outcome, error=f"{outcome.error}; an embedded node has only trio")
             return outcome
     return deadline.failure()
 
 
-def _was_kept_from_asyncio(function: Function, outcome: Outcome) -> TypeGuard[Failed]:
+def _was_kept_from_asyncio(outcome: Outcome, function: Function) -> TypeGuard[Failed]:
     if not (isinstance(outcome, Failed) and isinstance(outcome.cause, WrongLoop)):
         return False
     return outcome.cause.loop == "trio" and choose_loop(function) == "asyncio"
