@@ -242,6 +242,22 @@ def test_a_new_process_runs_the_code_of_its_supervisor(app: Application) -> None
     until_sync(lambda: app.run()[0] == 3)
 
 
+RELOADING = """
+import importlib, inspect, prices, app.rates
+def work():
+    modules = map(importlib.reload, [prices, app.rates])
+    return [[each.VALUE, inspect.getsource(each).strip()] for each in modules]
+"""
+
+
+@only_in("worker")
+def test_a_module_that_the_code_reloads_comes_from_the_disk(app: Application) -> None:
+    app.start(RELOADING, prices="VALUE = 1", app__rates="VALUE = 1")
+    app.run()
+    app.write(RELOADING, prices="VALUE = 22", app__rates="VALUE = 22")
+    assert app.run() == [[22, "VALUE = 22"]] * 2
+
+
 @only_in("worker", "node")
 def test_the_code_outlasts_its_template(app: Application) -> None:
     """The kernel may kill the process that forks the others."""

@@ -1,8 +1,9 @@
 """Import the user's modules from `SavedCode`, or record them there during the first import.
 
 A finder for each of the user's folders prefers the saved files. What the copy lacks still comes
-from the disk, such as an extension or a module that a job generates. A second finder knows the
-top-level modules by name, because the folders on `sys.path` change when a symlink moves.
+from the disk, such as an extension or a module that a job generates. So does a module that the
+code passes to `importlib.reload`. A second finder knows the top-level modules by name, because the
+folders on `sys.path` change when a symlink moves.
 """
 
 import linecache
@@ -75,6 +76,8 @@ class _TopLevelFinder:
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        if target is not None:  # a reload
+            return None
         place = self._saved.index.top_level.get(name)
         if isinstance(place, str):
             return _file_spec(name, place)
@@ -102,6 +105,11 @@ class _FolderFinder:
 
     def find_spec(self, name: str, target: ModuleType | None = None) -> ModuleSpec | None:
         on_disk = self._on_disk.find_spec(name, target)
+        if target is not None and on_disk is not None and isinstance(on_disk.loader, _Loader):
+            path = on_disk.loader.path  # a reload asks for the file as it is now
+            linecache.cache.pop(path, None)
+            on_disk.loader = SourceFileLoader(name, path)
+            return on_disk
         if on_disk is not None and isinstance(on_disk.loader, machinery.ExtensionFileLoader):
             return on_disk  # it may be the compiled form of a saved source
         stem = os.path.join(self.path, name.rpartition(".")[2])
