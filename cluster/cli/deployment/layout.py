@@ -52,7 +52,6 @@ key = "{name}.key"
 _RUNTIME: Final = """
 # How Python hooks and jobs run; see `cluster docs workers`.
 {keys}"""
-_DECLARED: Final = {"runtime": "declared", "loop": "asyncio"}
 _INITIAL: Final = f"""
 # Applied once, when the cluster forms. Later, use `cluster token` and `cluster retention`.
 [initial]
@@ -159,12 +158,12 @@ def render_configuration(
     hosts: Sequence[str],
     *,
     joins: bool,
-    runtime: Mapping[str, object] = _DECLARED,
+    runtime: Mapping[str, object] | None = None,
     token_hash: str | None = None,
 ) -> str:
     """Return the `node.toml` of `node`, which forms a cluster with the other nodes or joins it.
 
-    `hosts` are the further names in its certificate.
+    `hosts` are the further names in its certificate, and `runtime` has the project's settings.
     """
     others = [each for each in nodes if each != node]
     if joins:
@@ -181,7 +180,7 @@ def render_configuration(
     host, port = node.client
     host = host if node.client.is_loopback or ip_address(host) else "0.0.0.0"
     client, peer, http = (_quoted(Address(host, port + offset)) for offset in range(PORTS))
-    keys = "".join(f"{key} = {json.dumps(value)}\n" for key, value in runtime.items())
+    keys = "".join(f"{key} = {json.dumps(value)}\n" for key, value in (runtime or {}).items())
     text = _CONFIGURATION.format(
         name=node.name,
         data_dir=data_dir,

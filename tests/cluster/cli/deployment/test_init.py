@@ -178,15 +178,16 @@ def test_certs_issue_names_the_initial_role(
     assert note in run("certs", "issue", "app", "--client", "--dir", str(tmp_path / folder)).err
 
 
-def test_a_new_cluster_uses_asyncio_and_added_nodes_follow_it(tmp_path: Path) -> None:
+def test_a_new_cluster_declares_nothing_and_added_nodes_follow_the_first(tmp_path: Path) -> None:
     """A [hooks] section can still be appended, and a cluster without the setting stays so."""
     run("init", "--nodes", "a=a", str(tmp_path))
     file = tmp_path / "a/node.toml"
     text = file.read_text()
+    assert config_of(tmp_path, "a").hooks.declarations == {}
     for name, edited, loop in [
-        ("b", f"{text}[hooks]\nrequired = true", "asyncio"),
+        ("b", f'loop = "asyncio"\n{text}[hooks]\nrequired = true', "asyncio"),
         ("c", f'{text}[hooks]\nloop = "trio"', "trio"),
-        ("d", text.replace("loop =", "#"), None),
+        ("d", text, None),
     ]:
         file.write_text(edited)
         run("init", "--add", f"{name}={name}", str(tmp_path))
