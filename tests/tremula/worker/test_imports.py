@@ -269,6 +269,14 @@ def test_the_code_outlasts_its_template(app: Application) -> None:
     assert app.run()[0] == "old"
 
 
+@only_in("worker")
+def test_a_template_that_hangs_is_replaced(app: Application) -> None:
+    app.start("def work(): return os.getppid()", preload=True)  # so that there is no spare
+    os.kill(read_process(app.run()).parent, signal.SIGSTOP)
+    app.crash()
+    assert app.run()
+
+
 RECORDS = """
 import atexit, time, tremula
 def note(what):

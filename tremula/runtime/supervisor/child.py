@@ -292,6 +292,7 @@ class Child:
         with self._runner:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._process.release_ends)
+                nursery.start_soon(self._process.expect_fork, self.template.start_s_max)
                 nursery.start_soon(self._read_runner)
                 nursery.start_soon(self._write_runner)
                 await self.keeper.wait_ended()

@@ -43,6 +43,11 @@ class KeeperLink:
         return self._reports.get(b"exited", -signal.SIGKILL)
 
     @property
+    def is_confirmed(self) -> bool:
+        """Whether the template has received the request for this keeper."""
+        return bool(self._reports)
+
+    @property
     def has_expired(self) -> bool:
         return b"expired" in self._reports
 
@@ -83,7 +88,7 @@ class KeeperLink:
 
     async def wait_confirmed(self) -> None:
         """Wait until the template has received the request for this keeper, or has exited."""
-        if not self._reports:
+        if not self.is_confirmed:
             await trio.lowlevel.wait_readable(self._socket)
             self._receive()
 

@@ -35,6 +35,15 @@ class RunnerProcess:
         with self._in_transit:
             await self._template.wait()
 
+    async def expect_fork(self, within_s: float) -> None:
+        """Kill a template that ignores the request, so that its supervisor replaces it.
+
+        Nothing else could end this process, which has no keeper yet.
+        """
+        await trio.sleep(within_s)
+        if not self.keeper.is_confirmed:
+            self._template.kill()
+
     async def dismiss(self) -> None:
         """Let a spare call its exit functions, and wait for it. A cancellation kills it."""
         self.socket.close()
