@@ -75,7 +75,7 @@ IO_MODULES = {
     "tremula/runtime/loading": "saved_code saved_imports worker_modules",
     "tremula/runtime": "project",
     "tremula/jobs": "definition output_buffer",  # one logs a warning, and one has a lock
-    "tremula/outbox": "metrics relay response_timeout table term urls",
+    "tremula/outbox": "inbox metrics relay response_timeout table term urls",
     "tremula/tracing": "sdk sockets",
     "tremula/values": "hazards",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
@@ -85,7 +85,7 @@ IO_MODULES = {
     "tremula/workflows/runtimes": "asyncio_timers blocking on_asyncio on_trio step_thread"
     " trio_task_order turns",
     "tremula/private_names": "of_asyncio of_trio",
-    "tremula/runtime/calls": "context deadlines hazard_reporter logs output tracebacks",
+    "tremula/runtime/calls": "context deadlines hazard_reporter logs output refusals tracebacks",
     "tremula/runtime/tasks": "asyncio_thread callables callback_result cancel_signal causes"
     " clock interruption signal_handlers span_relay wrong_loop",
 }

@@ -109,11 +109,11 @@ def test_a_postponed_event_backs_off() -> None:
             await client.publish("renew", {}, key="session")
             await client.put("account", NEWER)
             await client.publish("deposit", b"")
-            await trio.sleep(70)
+            await trio.sleep(70)  # sleep: in simulated time
             assert [round(b - a) for a, b in pairwise(times)] == [1, 2, 4, 8, 16, 30]
             assert await client.get("refused/session", int) == 1
             await client.put("settled", True)
-            await trio.sleep(30)
+            await trio.sleep(30)  # sleep: in simulated time
             assert await client.get("account", dict) == NEWER | {"balance": 1}
 
     SimulatedCluster(0).run(scenario, hooks=[deposit, stored.renew_hook], nodes=1)

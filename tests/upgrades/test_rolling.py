@@ -51,7 +51,7 @@ async def test_each_deposit_counts_once_and_runs_continue(tmp_path: Path) -> Non
                 while not has_rolled.is_set():
                     await client.publish("deposits.made", 1, key="ann", timeout=LONG)
                     deposits += 1
-                    await trio.sleep(0.05)
+                    await trio.sleep(0.05)  # sleep: a pause between writes
 
             async def is_exact() -> bool:
                 entry = await client.get("totals/ann")

@@ -204,6 +204,7 @@ def test_eager_tasks_have_their_options():
 
 
 def test_a_refused_task_is_not_retried():
+    """Its error keeps the class."""
     failed = calls_without_a_key.get_result(calls_without_a_key.enqueue().id)
     assert (failed.attempts, failed.errors[-1].exception_class) == (1, HazardError)
 

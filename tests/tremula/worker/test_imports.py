@@ -252,6 +252,7 @@ def work():
 
 @only_in("worker")
 def test_a_module_that_the_code_reloads_comes_from_the_disk(app: Application) -> None:
+    """The saved copy does not defeat `importlib.reload`."""
     app.start(RELOADING, prices="VALUE = 1", app__rates="VALUE = 1")
     app.run()
     app.write(RELOADING, prices="VALUE = 22", app__rates="VALUE = 22")

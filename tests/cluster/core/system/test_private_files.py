@@ -135,4 +135,5 @@ def test_no_code_creates_files_with_the_default_mode() -> None:
     special_files |= {"tremula/runtime/runner/runner.py"}  # /proc
     special_files |= {"tremula/testing/local_cluster.py"}  # in a private temporary directory
     special_files |= {"tremula/worker/restarts.py"}  # with an explicit mode
+    special_files |= {"tremula/runtime/loading/saved_code.py"}  # an open descriptor
     assert found == {"cluster/core/system/private_files.py", *special_files}

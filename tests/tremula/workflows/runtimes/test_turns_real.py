@@ -97,7 +97,7 @@ def test_steps_that_wait_and_then_compute_keep_their_timeout(endpoint: str) -> N
     def step() -> bool:
         begun.append(True)
         while len(begun) < 20:
-            time.sleep(0.05)
+            time.sleep(0.05)  # sleep: a step that waits
         compute(0.2)
         return True
 
@@ -112,7 +112,7 @@ async def test_steps_that_spin_or_hang_beside_each_other_time_out(endpoint: str)
 
     def hang() -> None:
         while True:
-            time.sleep(0.001)
+            time.sleep(0.001)  # sleep: a step that hangs
 
     flows = [flow_of("async", each, "200ms", name=each.__name__) for each in (spin, hang)]
     async with working(endpoint, *flows) as client:

@@ -77,8 +77,8 @@ async def test_a_node_without_its_required_hooks_refuses_to_start(tmp_path: Path
     assert nodes[0].cluster_id is None
 
 
-def test_hook_modules_are_imported_once(tmp_path: Path) -> None:
-    """The modules loaded during the startup check are reused, not imported again."""
+def test_hook_modules_are_imported_once_in_each_process(tmp_path: Path) -> None:
+    """The two imports of the startup check become the hooks' process and the spare."""
     (tmp_path / "counted.py").write_text(MODULE.format(name="audit"))
     with running_node(tmp_path, HANDLER):
-        assert (tmp_path / "loaded").read_text() == "once\n"
+        assert (tmp_path / "loaded").read_text() == "once\n" * 2
