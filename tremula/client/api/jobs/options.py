@@ -15,7 +15,7 @@ type HookSource = Function | HookGroup | ModuleType
 
 
 class DefaultConcurrency(int):
-    """A worker's concurrency that the user has not chosen, so it does not override `defaults`."""
+    """A worker's concurrency that the user has not chosen, so async jobs keep their own limit."""
 
 
 ONE_BY_DEFAULT: Final = DefaultConcurrency(1)
