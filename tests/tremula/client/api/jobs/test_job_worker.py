@@ -251,10 +251,11 @@ def test_a_slow_job_does_not_keep_other_jobs_from_other_workers(
 
 @pytest.mark.slow
 def test_leases_are_renewed_while_a_function_blocks_the_event_loop(
-    worker: Worker, host_and_port: Endpoint
+    worker: Worker, host_and_port: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The function blocks until its lease is two seconds longer. A job that arrives meanwhile is
     not lost either."""
+    monkeypatch.setenv("TREMULA_LOOP", "trio")  # the loop of the worker itself
     with blocking.open_client([host_and_port]) as other:
 
         def deadline_ms() -> int:
