@@ -16,14 +16,17 @@ _NOT_SCHEMAS: Final = ("default", "metadata", "serialization", "expected")
 
 @lru_cache(1_024)
 def validator_of(kind: Any) -> Any:
-    """Return a validator that skips these fields at any depth, or None if a model has none."""
+    """Return a validator that skips these fields at any depth, or None if there is none."""
     names: list[str] = []
     schema = _relax(dict(getattr(kind, "__pydantic_core_schema__", {})), names)
     if not names:
         return None
     from pydantic_core import SchemaValidator  # installed with the model
 
-    return SchemaValidator(schema, _use_prebuilt=False)  # or it takes those of the classes
+    try:
+        return SchemaValidator(schema, _use_prebuilt=False)  # or it takes those of the classes
+    except TypeError:  # pydantic before 2.13
+        return None
 
 
 def _relax(part: Any, names: list[str]) -> Any:
@@ -46,7 +49,7 @@ def _relax(part: Any, names: list[str]) -> Any:
                 names.append(name)
     elif part.get("type") == "model" and len(names) > known:
         copy["custom_init"] = False  # it would call the validator of the class
-    elif part.get("type") == "function-after":
+    elif part.get("type") in ("function-before", "function-after"):
         function = _unless_it_needs(names, part["function"]["function"])
         copy["function"] = {**part["function"], "function": function}
     return copy
@@ -78,6 +81,9 @@ def _unless_it_needs(names: list[str], function: Callable[..., Any]) -> Callable
         except AttributeError as error:
             if error.name not in names:
                 raise
-            return value
+        except KeyError as error:
+            if not (error.args and error.args[0] in names):
+                raise
+        return value
 
     return validate

@@ -146,13 +146,16 @@ class Translator:
     def validate(self, data: Any, kind: Any, **options: Any) -> Any:
         self._may_fall_back = may_fall_back(data, kind)
         data = self._translate(data, schema_of(kind).root)
-        if excluded.IS_RESULT.get() and (validator := excluded.validator_of(kind)):
+        try:
             if self._has_objects:
-                return validator.validate_python(data, strict=False, **options)
-            return validator.validate_json(json.dumps(data), **options)
+                return kind.model_validate(data, strict=False, **options)
+            return kind.model_validate_json(json.dumps(data), **options)
+        except REJECTIONS:  # only then, or a union would pick a class that lacks a field
+            if not (excluded.IS_RESULT.get() and (validator := excluded.validator_of(kind))):
+                raise
         if self._has_objects:
-            return kind.model_validate(data, strict=False, **options)
-        return kind.model_validate_json(json.dumps(data), **options)
+            return validator.validate_python(data, strict=False, **options)
+        return validator.validate_json(json.dumps(data), **options)
 
     def locate(self, data: dict[str, Any], shape: Shape) -> dict[str, Path]:
         """Like `Shape.locate`, without the names in Python that make an object invalid."""

@@ -14,6 +14,8 @@ from pydantic import (
     PrivateAttr,
     SecretStr,
     ValidationError,
+    ValidationInfo,
+    field_validator,
     model_validator,
 )
 
@@ -67,6 +69,44 @@ def test_a_result_lacks_what_its_class_leaves_out() -> None:
         decode(data, Team)
     with pytest.raises(ValidationError, match="name"):
         decode_result({}, User)
+
+
+def test_validators_that_need_an_excluded_field_are_skipped() -> None:
+    """The writer's value has passed them."""
+
+    class Form(BaseModel):
+        password: str = Field(exclude=True)
+        name: str
+
+        @model_validator(mode="before")
+        @classmethod
+        def strip(cls, data: Any) -> Any:
+            return data | {"password": data["password"].strip()}
+
+        @field_validator("name")
+        @classmethod
+        def check(cls, name: str, info: ValidationInfo) -> str:
+            assert name != info.data["password"]
+            return name
+
+    data = encode_result(Form(password=SECRET, name="ann"), Form)
+    assert vars(decode_result(data, Form)) == {"name": "ann"}
+
+
+def test_a_union_prefers_the_class_that_has_all_of_its_fields() -> None:
+    """The other would fit too, without its excluded field."""
+
+    class Guest(BaseModel):
+        name: str
+
+    class Member(Guest):
+        password: str = Field(exclude=True)
+
+    class Visit(BaseModel):
+        by: Member | Guest
+
+    visit = Visit(by=Guest(name="ann"))
+    assert decode_result(encode_result(visit, Visit), Visit) == visit
 
 
 def test_a_result_that_its_reader_would_change_is_refused() -> None:
