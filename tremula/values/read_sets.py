@@ -164,16 +164,32 @@ def written_keys(operations: Iterable[Any]) -> list[str] | None:
 def apply_writes(values: Values, expiring: set[str], operations: Iterable[Any]) -> bool:
     """Update `values`, and the set of keys with a TTL or a lease, as the cluster would. Hot path.
 
-    Return False if a new value cannot be known. The key of an increment must be in `values`.
+    Return False if a new value or expiry cannot be known. The key of an increment must be in
+    `values`. That of a put with `keep_ttl` may also have been read.
     """
     is_known = True
+    reads: Sequence[Read] = ()
     for name, arguments in operations:
-        if name in _NESTED_WRITES:
+        if name == CHECK:
+            reads = arguments[0]
+        elif name in _NESTED_WRITES:
             is_known = False
         elif name in KEY_WRITES:
+            if name == "put" and expiries.is_kept(name, arguments) and arguments[0] not in values:
+                is_known &= _was_read(values, arguments[0], reads)
             expiries.apply_write(expiring, values, name, arguments)
             is_known &= _apply_write(values, name, *arguments)
     return is_known
+
+
+def _was_read(values: Values, key: str, reads: Iterable[Read]) -> bool:
+    """Return whether a key is in a read set. If it did not exist, add that to `values`."""
+    for name, expected in reads:
+        if name == key and not is_range(expected):
+            if expected is None:
+                values[key] = None
+            return True
+    return False
 
 
 def _apply_write(

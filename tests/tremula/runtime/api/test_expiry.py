@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from tremula import Change, HazardError, HookContext, Store, hook, put, txn
+from tremula.runtime.api.earlier import Earlier, SeriesState
+from tremula.runtime.api.store import close
 from tremula.testing import FakeCluster
 
 READS: list[Callable[[Store], object]] = [
@@ -152,6 +154,26 @@ def test_a_ttl_that_is_added_after_the_read_stays(fake_cluster: FakeCluster) -> 
 
     fake_cluster.client.put("k", 1)
     assert run(fake_cluster, function) == 1
+
+
+@pytest.mark.parametrize("steps", ["keep", "get keep"])
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_series_knows_what_keep_ttl_has_left(
+    exists: bool, steps: str, fake_cluster: FakeCluster
+) -> None:
+    """Otherwise it supplies no values, and the next event reads the committed key."""
+    if exists:
+        fake_cluster.client.put("k", 0, ttl="1h")
+    series = SeriesState(Earlier(values={}))
+    store = Store(lambda: fake_cluster.client, {}, is_async=False, expiring=series.current.expiring)
+    if "get" in steps:
+        store.get("k")
+    store.put("k", 1, ttl="1h", keep_ttl=True)
+    series.advance(1, close(store), 1)
+    if "get" in steps:
+        assert series.current == Earlier(1, {"k": b"1"}, {"k"})
+    else:
+        assert series.current.values is None
 
 
 def test_a_hook_on_keys_gets_none(fake_cluster: FakeCluster) -> None:
