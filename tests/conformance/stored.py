@@ -76,6 +76,12 @@ def deposit_hook(context: HookContext) -> None:
     deposit_sync(context.store, str(context.key))
 
 
+@hook("deposits", batch_max=100, max_attempts=1)
+def deposit_batch(context: HookContext) -> None:
+    for event in context.events:
+        deposit_sync(context.store, str(event.key))
+
+
 @job("stored", max_attempts=1)
 def deposit_job(job: JobContext, key: str) -> int:
     deposit_sync(job.store, key)

@@ -14,11 +14,12 @@ from tests.harness.cli_node import run_at
 from tests.harness.waiting import until_sync
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tremula import Client, HookContext, hook, publish
-from tremula.testing import Cluster, LocalCluster, SimulatedCluster
+from tremula.testing import Cluster, FakeCluster, LocalCluster, SimulatedCluster
 
 APP = stored.__name__
 NEWER = {"balance": 0, "is_frozen": True}
 ROUNDS = 30
+BESIDE = [f"beside/{number}" for number in range(40)]  # some share a batch with a postponed key
 
 
 @contextmanager
@@ -29,7 +30,7 @@ def running(place: str, folder: Path) -> Iterator[LocalCluster]:
             return
         command = [*SUPERVISED, "--concurrency=2"] if place == "supervised" else ["-m"]
         with WorkerProcess(cluster.endpoint, folder, *command, APP):
-            until_sync(lambda: len(cluster.client.hooks.list()) == 3)
+            until_sync(lambda: len(cluster.client.hooks.list()) == 4)
             yield cluster
 
 
@@ -61,6 +62,8 @@ def check_postponement(cluster: LocalCluster) -> None:
     for key in keys:
         client.put(key, NEWER)
     client.batch([publish("deposit", b"", key=key) for key in ("hook", "hook", "other")])
+    client.put("batch", NEWER)
+    client.batch([publish("deposits", b"", key=key) for key in ("batch", *BESIDE)])
     submitted = client.submit(stored.deposit_job, "job")
     run = client.start_workflow(stored.deposit_run, "run")
     branch = client.start_workflow(stored.deposit_branch, "branch")
@@ -69,10 +72,11 @@ def check_postponement(cluster: LocalCluster) -> None:
         shown = run_at(cluster.endpoint, "doctor")
         return [line for line in (shown.out + shown.err).splitlines() if "unknown_fields" in line]
 
-    until_sync(lambda: client.get("other") and client.get("shipped") and len(reports()) == 4)
+    until_sync(lambda: client.get("other") and client.get("shipped") and len(reports()) == 5)
+    until_sync(lambda: client.count(prefix="beside/") == len(BESIDE))
     assert all("keep_unknown=True" in line and "waits" in line for line in reports())
     assert [client.get(key, dict) for key in keys] == [NEWER] * 4
-    assert client.count(prefix="began/") == 1
+    assert client.count(prefix="began/") == 1 + len(BESIDE)
 
     client.put("settled", True)
     assert submitted.wait(timeout=LONG) == 1
@@ -91,6 +95,15 @@ def test_a_put_loses_no_expiry_and_no_field(place: str, tmp_path: Path) -> None:
     with running(place, tmp_path) as cluster:
         check_expiries(cluster.client)
         check_postponement(cluster)
+
+
+def test_a_postponed_batch_is_split(fake_cluster: FakeCluster) -> None:
+    """Only the key with the unknown field waits."""
+    client = fake_cluster.client
+    client.put("batch", NEWER)
+    client.batch([publish("deposits", b"", key=key) for key in ("before", "batch", "after")])
+    fake_cluster.run_hooks(stored.deposit_batch)
+    assert [client.get(key, dict)["balance"] for key in ("before", "batch", "after")] == [1, 0, 1]
 
 
 @pytest.mark.slow

@@ -240,7 +240,9 @@ class FakeHandler:
             item.is_running = False
             if isinstance(outcome, Postponed):
                 state = "scheduled"
-                item.retry_ms = self._log.elapsed_ms + max(1, outcome.delay_ms)
+                item.is_alone |= outcome.splits_batch
+                if not (outcome.splits_batch and len(batch) > 1):
+                    item.retry_ms = self._log.elapsed_ms + max(1, outcome.delay_ms)
             elif isinstance(outcome, Failed):
                 state = self._fail(item, outcome, is_in_batch=len(batch) > 1)
             if state != "scheduled":

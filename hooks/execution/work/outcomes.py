@@ -58,7 +58,7 @@ class Outcomes:
             self.discard(items)
             return
         if isinstance(outcome, Postponed):
-            self._snooze(items, now_ms + (outcome.delay_ms or self._limits.backoff_first_ms))
+            self._snooze(items, outcome, now_ms)
             return
         shaped, is_probe = self._scheduler.shaping, False
         if shaped is not None and newest.failure is None:
@@ -148,15 +148,17 @@ class Outcomes:
                 item.queue.put_back(item)
                 self._scheduler.update(item.queue, first=True)
 
-    def _snooze(self, items: Sequence[Item], due_ms: int) -> None:
+    def _snooze(self, items: Sequence[Item], outcome: Postponed, now_ms: int) -> None:
         """Repeat the same attempt later. For the breaker it is neither a success nor a failure."""
         if self._scheduler.shaping is not None:
             self._scheduler.shaping.cancel(items[-1])
         if items[-1].state is not ItemState.GONE:
-            if self._scheduler.definition.keys is not None:
+            if outcome.splits_batch or self._scheduler.definition.keys is not None:
                 for item in items:
                     item.alone = True  # or one key would hold its batch
-            self._scheduler.repeat(items, KeyState.SNOOZE, due_ms)
+            is_split = outcome.splits_batch and len(items) > 1
+            delay_ms = 1 if is_split else outcome.delay_ms or self._limits.backoff_first_ms
+            self._scheduler.repeat(items, KeyState.SNOOZE, now_ms + delay_ms)
 
     def _retry(self, items: Sequence[Item], due_ms: int, is_probe: bool) -> None:
         """Retry after a delay. Split a batch into single events."""

@@ -204,7 +204,8 @@ class _Attempt:
             self._finish(has_raised=error is not None and not is_stopped)
             usage = self._context.usage
             if not is_stopped and (postponed := store.postponement(usage.store)):
-                self.outcome = Postponed(postponement.report(postponed, current_clock()()))
+                delay_ms = postponement.report(postponed, current_clock()())
+                self.outcome = Postponed(delay_ms, splits_batch=True)
             if usage.store is not None or usage.has_client:
                 self.outcome = _with_usage(self.outcome, usage)
             # A hook on keys reports whether it has read `Change.old`, or called `continue_reset`.
@@ -244,6 +245,8 @@ class _Attempt:
         return stop
 
     def _outcome_of_error(self, error: BaseException) -> Outcome:
+        if isinstance(error, PutPostponed):  # only middleware sees this, so it needs no traceback
+            return Failed(str(error), cause=error)
         errors = list(errors_in(error))
         delays = [each.delay_ms for each in errors if isinstance(each, Snooze)]
         if len(delays) == len(errors) and not refusal_behind(error):

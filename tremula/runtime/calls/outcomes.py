@@ -6,7 +6,7 @@ supervisor in one of these forms, to which other releases may add fields:
     [] or took_us      a success with nothing else to report
     ["succeeded", effects, result, exchange, took_us, used_client, key_flags]
     ["failed", kind, {field: value}]
-    ["postponed", delay_ms]
+    ["postponed", delay_ms, splits_batch]
     None               no outcome: the attempt was stopped, or has not begun
 """
 
@@ -100,6 +100,7 @@ class Postponed:
 
     delay_ms: int = 0
     output: str = ""
+    splits_batch: bool = False  # the cause may be one event, which must not hold up the others
 
 
 Outcome = Succeeded | Failed | Postponed
@@ -133,7 +134,7 @@ def outcome_to_wire(outcome: Outcome | None, took_us: int | None = None) -> obje
         return "succeeded", effects, outcome.result, outcome.exchange, took_us, *usage
     if isinstance(outcome, Failed):
         return "failed", outcome.kind.value, {name: getattr(outcome, name) for name in _SENT_FIELDS}
-    return None if outcome is None else ("postponed", outcome.delay_ms)
+    return None if outcome is None else ("postponed", outcome.delay_ms, outcome.splits_batch)
 
 
 def outcome_from_wire(wire: Any, output: str = "") -> Outcome | None:
@@ -153,8 +154,8 @@ def outcome_from_wire(wire: Any, output: str = "") -> Outcome | None:
             fields = {name: sent[name] for name in _SENT_FIELDS if name in sent}
             if all(isinstance(fields[name], _SENT_FIELDS[name]) for name in fields):
                 return Failed(kind=FailureKind(kind), output=output, **fields)
-        case ["postponed", int(delay_ms), *_] if 0 <= delay_ms <= REDELIVERY_DELAY_MS_MAX:
-            return Postponed(delay_ms, output)
+        case ["postponed", int(delay_ms), *more] if 0 <= delay_ms <= REDELIVERY_DELAY_MS_MAX:
+            return Postponed(delay_ms, output, more[:1] == [True])
         case None:
             return None
     raise ValueError("expected the outcome of an attempt")
