@@ -111,6 +111,11 @@ def current_variables() -> dict[str, str]:
     return variables
 
 
+def has_orm_limit(variables: Mapping[str, str]) -> bool:
+    """Return whether the lower default for projects with Django's ORM applies."""
+    return HAS_DATABASE in variables and not variables.get(SETTINGS["async_concurrency"].variable)
+
+
 def _has_django_database() -> bool:
     if "django.apps" not in sys.modules or not sys.modules["django.apps"].apps.ready:
         return False

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 import trio
 
 from tremula.client.api.jobs.handle import Job
-from tremula.client.api.jobs.work.async_slots import async_concurrency
+from tremula.client.api.jobs.work.async_slots import SharedConcurrency, async_concurrency
 from tremula.client.api.jobs.work.attempt import LOST, TIMEOUT, ClaimedAttempt
 from tremula.events.ancestry import ancestors_of
 from tremula.jobs.definition import Policy
@@ -30,6 +31,8 @@ from tremula.runtime.supervisor.settings import WorkerSettings
 from tremula.runtime.supervisor.template import Route, Template
 from tremula.values.hazards import Hazard
 from tremula.worker.program import CodeDetails
+
+_SHARED_MAX_WITH_ORM: Final = 2  # processes, because each limits only its own sync steps
 
 
 class _JobCall(SupervisedCall):
@@ -91,6 +94,9 @@ class WorkerPool(JobPool):
         variables = CodeDetails(*template.details).variables
         self.async_concurrency = async_concurrency(self._concurrency, variables)
         self.has_async_limit = self.async_concurrency is not None
+        self.shared_max = self._limits.shared_max
+        if isinstance(self.async_concurrency, SharedConcurrency):
+            self.shared_max = min(self.shared_max, _SHARED_MAX_WITH_ORM)
 
     async def switch_to(self, template: Template) -> None:
         await super().switch_to(template)

@@ -49,7 +49,7 @@ async def waits():
     return count
 """
 FLOWS = f"""{QUERY}
-import django, tremula
+import asyncio, django, tremula
 django.setup()
 def step():
     count = count_connections()
@@ -58,6 +58,9 @@ def step():
 @tremula.workflow(gated_jobs.QUEUE)
 async def flow(run):
     return await run.step("step", step, max_attempts=1)
+@tremula.workflow(gated_jobs.QUEUE)
+async def fan(run):
+    return max(await asyncio.gather(*(run.step("step", step, max_attempts=1) for _ in range(15))))
 """
 
 
@@ -114,14 +117,22 @@ def test_the_queues_of_a_worker_share_one_limit(
         wait_for_closed_connections(variables["DATABASE_URL"])
 
 
+@pytest.mark.parametrize(("name", "runs", "processes"), [("flow", 60, 1), ("fan", 10, 2)])
 def test_the_steps_of_runs_have_that_limit_and_close_their_connections(
-    client: Client, endpoint: str, tmp_path: Path, variables: dict[str, str]
+    client: Client,
+    endpoint: str,
+    tmp_path: Path,
+    variables: dict[str, str],
+    name: str,
+    runs: int,
+    processes: int,
 ) -> None:
     """Each sync step has a thread, and so a connection."""
     (tmp_path / "flows.py").write_text(FLOWS)
-    handles = client.submit_many([submit(tmp_path.name, "flow")] * 60)
+    handles = client.submit_many([submit(tmp_path.name, name)] * runs)
     with WorkerProcess(endpoint, tmp_path, *SUPERVISED, "flows", **variables) as worker:
         worker.wait_for(f"their own limit of {ASYNC_CONCURRENCY_WITH_ORM}")
         open_gate_after(ASYNC_CONCURRENCY_WITH_ORM, tmp_path)
-        assert max(each.wait(timeout=LONG) for each in handles) <= 2 * ASYNC_CONCURRENCY_WITH_ORM
+        counts = [each.wait(timeout=LONG) for each in handles]
+        assert max(counts) <= 2 * processes * ASYNC_CONCURRENCY_WITH_ORM
         wait_for_closed_connections(variables["DATABASE_URL"])

@@ -40,6 +40,7 @@ class JobPool(Pool):
         super().__init__(limits, nursery, observer)
         self.child_class = QueueingChild if limits.saves_processes else Child
         self.has_async_limit = False  # there may be far more async jobs than processes
+        self.shared_max = limits.shared_max  # the current code may lower it
         self._named: dict[str, Child] = {}  # by placement
 
     def _choose(self, call: SupervisedCall) -> Child | None:
@@ -107,7 +108,7 @@ class JobPool(Pool):
         """Return a process with async jobs, unless a further one may start."""
         unnamed = [each for each in self._general if each not in self._named.values()]
         shared = [each for each in unnamed if each.is_shared and each.takes_calls]
-        if len(shared) < self._limits.shared_max:
+        if len(shared) < self.shared_max:
             return None
         if self.has_async_limit:  # a blocked loop would collect its share of all further jobs
             shared = [each for each in shared if not _is_loop_busy(each)] or shared

@@ -12,6 +12,7 @@ This module does no I/O.
 
 from collections.abc import Mapping
 from enum import Enum, auto
+from math import inf
 from typing import Final
 
 from tremula.runtime.processes.thread_meter import Sample
@@ -110,10 +111,10 @@ class TurnQueue[Step: StepLoad]:
         self._unknown_max = 0
         self._started_at = 0.0  # the last step
 
-    def admit(self, now: float) -> list[Step]:
+    def admit(self, now: float, running_max: float = inf) -> list[Step]:
         """Return the queued steps that may start now, oldest first. Hot path."""
         admitted = []
-        while self.queued and self._has_turn(now):
+        while self.queued and len(self.running) < running_max and self._has_turn(now):
             step = next(iter(self.queued))
             del self.queued[step]
             step.activity = Activity.UNKNOWN

@@ -9,10 +9,13 @@ import sys
 import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
-from functools import partial
+from functools import cache, partial
+from math import inf
 from typing import Any, Final
 
 from tremula.clocks import while_awake
+from tremula.limits.events import ASYNC_CONCURRENCY_WITH_ORM
+from tremula.runtime import project
 from tremula.runtime.processes.resources import core_count
 from tremula.runtime.processes.thread_meter import Sample, ThreadMeter, meter_for_this_thread
 from tremula.runtime.tasks.callables import running_future
@@ -95,7 +98,7 @@ class _Turns:
                 queue = self._idle.pop(turn.function_id, None) or TurnQueue()
                 self._queues[turn.function_id] = queue
             queue.queued[turn] = None
-            _admit(queue)
+            self._admit(queue)
             if turn.is_queued:
                 turn.granted = running_future()
                 self._has_queued.set()
@@ -109,7 +112,7 @@ class _Turns:
         with self._lock:
             if queue := self._queues.get(turn.function_id):
                 queue.remove(turn)
-                _admit(queue)
+                self._admit(queue)
                 if not queue.running:
                     self._idle[turn.function_id] = self._queues.pop(turn.function_id)
                     if len(self._idle) > _IDLE_MAX:
@@ -173,15 +176,28 @@ class _Turns:
         demand = sum(each.demand for each in running if each.activity is Activity.COMPUTING)
         for queue in self._queues.values():
             queue.resize(demand, _CORES)
-            _admit(queue)
+            self._admit(queue)
             is_active |= bool(queue.queued)
         return is_active
 
+    def _admit(self, queue: TurnQueue[Turn]) -> None:
+        if not queue.queued:
+            return
+        running_max = _running_max()
+        if running_max < inf:
+            running_max -= sum(
+                len(each.running) for each in self._queues.values() if each is not queue
+            )
+        # One step of each function may always run, so that a backlog starves no other function.
+        for turn in queue.admit(while_awake(), max(running_max, 1)):
+            if turn.granted is not None:
+                turn.granted.set_result(None)
 
-def _admit(queue: TurnQueue[Turn]) -> None:
-    for turn in queue.admit(while_awake()):
-        if turn.granted is not None:
-            turn.granted.set_result(None)
+
+@cache
+def _running_max() -> float:
+    """Each step of a run that fans out has a thread, and so may hold a database connection."""
+    return ASYNC_CONCURRENCY_WITH_ORM if project.has_orm_limit(project.current_variables()) else inf
 
 
 _TURNS: Final = _Turns()

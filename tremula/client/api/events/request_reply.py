@@ -35,7 +35,6 @@ from tremula.client.api.results import Event, Reply, Timer, TimerPage
 from tremula.client.connection.connector import log
 from tremula.effects import Effects, WithEffects
 from tremula.errors import ConnectionLost, DefiniteError, Malformed, Rejected, partly_applied_if
-from tremula.jobs.options import JSON
 from tremula.limits.events import REPLY_MS_MAX
 from tremula.protocol import CALL, LINEARIZABLE
 from tremula.runtime.tasks import causes, tracing
@@ -265,7 +264,8 @@ class Calling(Requesting):
         self, function: Callable[..., Any], handler: str, payload: object, options: CallOptions
     ) -> tuple[bytes, str | None]:
         """Like `_call_raw`, but times keep their zones if the function annotates them."""
-        from tremula.runtime.calls.payloads import encode_with_zones  # slow to import
+        from tremula.jobs.options import JSON  # both are slow to import
+        from tremula.runtime.calls.payloads import encode_with_zones
 
         zoned = None if options.get("content_type") else encode_with_zones(function, payload)
         if zoned is not None:

@@ -22,7 +22,7 @@ from tremula.client.api.jobs.options import DefaultConcurrency
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes
 from tremula.limits.events import ASYNC_CONCURRENCY_WITH_ORM
-from tremula.runtime.project import HAS_DATABASE, SETTINGS, setting
+from tremula.runtime.project import SETTINGS, has_orm_limit, setting
 
 OPTION: Final = "async_concurrency"
 
@@ -45,7 +45,7 @@ def is_explicit(environment: Mapping[str, str]) -> bool:
 
 def project_limit(environment: Mapping[str, str]) -> int:
     """Return `async_concurrency`, or its default for this project. Raises ValueError."""
-    if HAS_DATABASE in environment and not is_explicit(environment):
+    if has_orm_limit(environment):
         return SharedConcurrency(ASYNC_CONCURRENCY_WITH_ORM)
     value = setting(OPTION, environment)
     assert value is not None, "it has a default"
