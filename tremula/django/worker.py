@@ -55,8 +55,8 @@ from tremula.django.savepoints import savepoints
 from tremula.errors import TremulaError
 from tremula.jobs.definition import JobDispatcher, Policy, parse_policy
 from tremula.jobs.states import NO_TASK_NOTE
-from tremula.runtime.api.decorators import LOOP, on_shutdown
 from tremula.runtime.api import store
+from tremula.runtime.api.decorators import LOOP, on_shutdown
 from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.logs import CURRENT, log

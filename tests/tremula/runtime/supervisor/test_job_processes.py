@@ -10,7 +10,7 @@ from hooks.limits import HookLimits
 from tests.harness.waiting import until
 from tests.hooks.handlers.host_attempts import KILL_SOON_MS, LONG_MS, run, running, write
 from tests.hooks.hosts import make_host
-from tests.hooks.workbench import ListLog, attempt, definition, write_event
+from tests.hooks.workbench import attempt, definition, write_event
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.tasks.cancel_signal import CancelSignal
