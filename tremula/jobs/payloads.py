@@ -1,12 +1,7 @@
 """Encode the payload of a job or an event, or the value of a key."""
 
-from typing import Final
-
 from tremula.jobs.options import JSON, as_json
 from tremula.values import hazards
-
-STORED_NONE: Final = b"null\n\n"
-"""None as the value of a key. It is JSON, and its white space tells it from the string "null"."""
 
 
 def encode_payload(payload: object, content_type: str | None = None) -> tuple[bytes, str | None]:
@@ -28,8 +23,6 @@ def encode_value(value: object) -> bytes:
         return value.encode()
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    if value is None:
-        return STORED_NONE
     unreadable: dict[type, Exception] = {}
     body = _as_json(value, unreadable)
     for kind, error in unreadable.items():

@@ -126,14 +126,12 @@ def test_a_time_outside_a_class_is_stored_as_in_earlier_releases() -> None:
 
 
 @pytest.mark.parametrize(
-    "hint", [Any, int, dict, PERIOD, MEETING | None, str, str | None, bytes | None], ids=str
+    "hint", [Any, int, dict, PERIOD, MEETING | None, str | None, bytes | None], ids=str
 )
 def test_none_is_read_as_it_was_put(hint: Any) -> None:
-    """Other programs see JSON, and the string "null" stays a string."""
+    """Only a type that asks for nothing but a string or bytes gets those."""
     assert read(None, hint) is None
-    assert read(None, bytes).strip() == b"null"
-    assert read("null", str) == read("null", str | None) == "null"
-    assert read(b"null", int) is None
+    assert (read(None, bytes), read("null", str)) == (b"null", "null")
 
 
 @pytest.mark.idle_clock

@@ -7,7 +7,6 @@ from types import NoneType
 from typing import Any, Final
 
 from tremula.events.publisher import decode_content
-from tremula.jobs.payloads import STORED_NONE
 from tremula.values.typed_json import hints
 from tremula.values.typed_json.decoding import decode_complete
 
@@ -22,11 +21,11 @@ class ValueType:
         self.hint = hint
         alternatives = [kind for kind, _ in hints.alternatives(hint)]
         kinds = [kind for kind in alternatives if kind is not NoneType]
+        self._is_optional = NoneType in alternatives
         self.is_bytes = set(kinds) == {bytes}
         self._binary = next((kind for kind in kinds if issubclass(kind, _BINARY)), None)
         self._is_text = all(issubclass(kind, str) for kind in kinds)
         self._is_binary = kinds == [self._binary]
-        self._is_raw = alternatives == [self._binary]
 
     def decode(self, body: bytes) -> Any:
         """Return the value. For a union with bytes, the other types are tried first. Hot path.
@@ -46,12 +45,11 @@ class ValueType:
 
     def decode_stored(self, body: bytes) -> Any:
         """Decode the value of a key, which may be None under any type. Hot path."""
-        if body == STORED_NONE and not self._is_raw:
-            return None
         if body != b"null":
             return self.decode(body)
-        with suppress(TypeError, ValueError):  # a string, or the null of another program
-            return self.decode(body)
+        if not self._is_optional:
+            with suppress(TypeError, ValueError):  # the string "null" has the same bytes
+                return self.decode(body)
         return None
 
     def _parse(self, body: bytes) -> Any:
