@@ -167,10 +167,12 @@ def test_changes_are_detected_by_stamp_and_confirmed_by_contents(tmp_path: Path)
 
 @pytest.mark.slow
 async def test_a_failing_start_up_blocks_no_other_deploy(tmp_path: Path) -> None:
-    """Refusing the reload would not help the module whose callback is failing already."""
+    """Refusing the reload would not help. Its code runs once the callback has recovered."""
     cluster = FakeCluster()
     write_module(tmp_path, "first")
-    (tmp_path / "other_team.py").write_text("import tremula\ntremula.on_startup(lambda: 1 / 0)")
+    database = tmp_path / "database"
+    connects = f"import os, tremula\ntremula.on_startup(lambda: os.stat({str(database)!r}))"
+    (tmp_path / "other_team.py").write_text(connects)
     modules = config({"modules": ["other_team", "reloaded_handlers"]})
     hooks = runtime(cluster, modules, tmp_path)
     async with trio.open_nursery() as nursery:
@@ -179,5 +181,6 @@ async def test_a_failing_start_up_blocks_no_other_deploy(tmp_path: Path) -> None
         write_module(tmp_path, "second")
         await hooks.reload(modules)
         order(cluster, "k")
+        database.touch()
         await until(lambda: cluster.value("seen/k") == b"second")
         await hooks.stop()

@@ -17,7 +17,8 @@ SECRET = b"short-s3cr3t"
 def test_read_sets_and_comparisons_do_not_bring_it_back(in_worker: bool) -> None:
     """The transactions still conflict, and run again."""
     module = slow_reader_hooks.__name__
-    with LocalCluster(hooks=[] if in_worker else [module]) as cluster:
+    config = "[hooks]\nstrict = false"  # the functions wait for a key that their client reads
+    with LocalCluster(hooks=[] if in_worker else [module], config=config) as cluster:
         if in_worker:
             worker = [sys.executable, "-m", "tremula.worker", module]
             cluster._spawn("the worker", worker, dict(os.environ))
