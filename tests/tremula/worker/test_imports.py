@@ -272,6 +272,7 @@ def test_the_code_outlasts_its_template(app: Application) -> None:
 
 @only_in("worker")
 def test_a_template_that_hangs_is_replaced(app: Application) -> None:
+    """Its successor forks the processes that it would not."""
     app.start("def work(): return os.getppid()", preload=True)  # so that there is no spare
     os.kill(read_process(app.run()).parent, signal.SIGSTOP)
     app.crash()
