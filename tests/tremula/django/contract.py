@@ -280,11 +280,12 @@ def test_a_task_has_its_own_process_retries_and_log(log: Path) -> None:
 
 
 EARLY_TASKS = f"""
-import os
+import tremula
 from {PACKAGE} import task
-importer = os.getpid()
+started = []
+tremula.on_startup(lambda: started.append(True))
 @task
-def is_inherited(): return importer != os.getpid()
+def has_started(): return bool(started)
 """
 
 
@@ -304,8 +305,8 @@ def test_task_modules_are_imported_at_the_start(tmp_path: Path) -> None:
     )
     (tmp_path / "with_apps.py").write_text(settings)
     flags = [f"--pythonpath={tmp_path}", "--settings=with_apps", "--task=bro*"]
-    with worker("a", *flags, "--task=early.tasks.is_inherited"):
-        job = backend.client.submit("a", "early.tasks.is_inherited")
+    with worker("a", *flags, "--task=early.tasks.has_started"):
+        job = backend.client.submit("a", "early.tasks.has_started")
         assert job.wait(timeout="90s")["value"]
 
 
