@@ -166,7 +166,7 @@ class Machine:
         self.registry: Registry | None = None
         self.options: Options | None = None  # the source of some configuration settings
         self.labels: Mapping[str, str] = {}
-        self.has_local_reads = True
+        self.hook_settings: dict[str, object] = {}  # keys of `[hooks]`
         self.handlers = ""  # permanent tables of its configuration file
         self._hooks: str | None = None  # tables set by `rewrite_hooks`
         self.frozen_until_s = 0.0  # the end of its last freeze
@@ -394,7 +394,7 @@ class Machine:
         cluster = f"join = [{joins}]" if self._joins else f"peers = [{peers}]"
         ttl_ms = self.options.member_ttl_ms if self.options else 10_000
         labels = ", ".join(f"{json.dumps(k)} = {json.dumps(v)}" for k, v in self.labels.items())
-        hooks = "" if self.has_local_reads else "[hooks]\nlocal_reads = false\n"
+        settings = (f"{key} = {json.dumps(value)}\n" for key, value in self.hook_settings.items())
         return (
             f'[node]\nname = "{self.name}"\ndata_dir = "data"\n'
             f"labels = {{{labels}}}\n"
@@ -403,10 +403,11 @@ class Machine:
             f'[listen]\npeer = "{places.current[self.name]}"\n'
             f'client = "{self.name}:{CLIENT_PORT}"\n'
             f'http = "{self.name}:{HTTP_PORT}"\n[tls]\ninsecure = true\n'
+            f"[hooks]\n{''.join(settings)}"
             f"[limits.hooks]\nmember_ttl_ms = {ttl_ms}\nkeepalive_ms = {ttl_ms // 4}\n"
             f"lease_margin_ms = {max(ttl_ms // 10, 500)}\nwebhook_idle_ms = {ttl_ms // 40}\n"
             "disabled_retention_ms = 300\n"
-            f"{hooks}{self.handlers}{self._hooks or ''}"
+            f"{self.handlers}{self._hooks or ''}"
         )
 
 

@@ -294,6 +294,7 @@ class World(Environment):
             Machine(name, self.site, self.initial_members, self.fork_random(), joins=joins)
         )
         machine.options = self.options
+        machine.hook_settings["keep_jobs"] = "1h"  # as a queue's, which is all that the model knows
         machine.registry = Registry()
         for workload in self.workloads:
             workload.register(machine, machine.registry)

@@ -74,7 +74,8 @@ def test_a_hazard_is_logged_once_and_shown(place: str, strict: str, tmp_path: Pa
             assert client.get("users/bob").value == b"{}"
             return
         until_sync(lambda: all(b"free" in client.get(f"users/{n}").value for n in ("ann", "bob")))
-        for text in ("blind_write", "unvalidated_read", "does not get the payload"):
+        until_sync(lambda: "does not get the payload" in read_log())  # at each import
+        for text in ("blind_write", "unvalidated_read"):
             until_sync(lambda text=text: text in read_log())
             (line,) = (each for each in read_log().splitlines() if text in each)
             assert place == "threads" or "warning" in line.lower()  # that one has no log format
