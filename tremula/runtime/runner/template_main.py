@@ -124,11 +124,12 @@ class Role:
             os.environ[ROLE_VARIABLE] = " ".join([RUNNER, *map(str, descriptors)])
             # The first argument may name the interpreter outside its virtual environment.
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
-        self._name = RUNNER
-        self._channel = Channel(channel)
-        self._board = board
-        os.set_inheritable(board, False)
-        self.begin(program)
+        else:
+            self._name = RUNNER
+            self._channel = Channel(channel)
+            self._board = board
+            os.set_inheritable(board, False)
+            self.begin(program)
 
     def _set_exit_with_supervisor(self, is_on: bool) -> None:
         """An import may hang, and a preloader has no keeper. SIGIO ends it if the socket closes."""
