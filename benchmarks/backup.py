@@ -1,7 +1,5 @@
 """Benchmark backup and restore against etcd's snapshots, in one run. See README.md."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 Each side runs its own nodes and its own `cluster bench`. See README.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Run `cluster bench` with the given arguments against a temporary cluster."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.harness.cleanup import run_program, scratch_folder

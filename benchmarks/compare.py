@@ -6,8 +6,6 @@ same minutes of the machine, and the one that is not measured is paused. Ours ar
 the lighter clients of this folder.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -3,8 +3,6 @@
 The same client drives both, at the leader. See README.md.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

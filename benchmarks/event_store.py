@@ -4,8 +4,6 @@ This is not part of the test suite. It writes a log and indexes it in slices, as
 then runs queries. There are two data shapes: few keys, and a unique key for each event.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import sys

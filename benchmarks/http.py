@@ -3,8 +3,6 @@
 Systems that are not being measured are paused.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import threading

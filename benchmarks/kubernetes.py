@@ -1,7 +1,5 @@
 """The same kube-apiserver on three nodes of etcd and of Tremula."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 from statistics import median

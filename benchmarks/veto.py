@@ -5,8 +5,6 @@ millisecond, and an async function that waits as long. The output is writes per 
 no rule.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

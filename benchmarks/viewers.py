@@ -4,8 +4,6 @@ Each viewer has a ticket and a stream of server-sent events. One node and one ga
 with default limits, as behind a proxy. See README.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import selectors

@@ -4,8 +4,6 @@ Both keep running after their author's token is revoked. The time distinguishes 
 later one with the same name. Those defined by entries before `SINCE` have no row here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 

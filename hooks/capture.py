@@ -6,8 +6,6 @@ or only its size (`none`). The longest prefix wins. What is omitted from the log
 the log and cannot be recovered later. Operations are deterministic and never raise on bad input.
 """
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Iterable, Sequence
 from hashlib import sha256

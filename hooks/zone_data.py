@@ -3,8 +3,6 @@
 `ZoneInfo(name)` always prefers the system's data, even if that is years older.
 """
 
-from __future__ import annotations
-
 import re
 import zoneinfo
 from functools import lru_cache

@@ -6,8 +6,6 @@ must drop each service within its TTL plus one second, not counting time without
 never reload without a change.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

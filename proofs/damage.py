@@ -9,8 +9,6 @@ the same rows, with every acknowledged write. A second cluster has the same load
 must raise no alarm.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

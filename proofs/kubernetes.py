@@ -4,8 +4,6 @@ A watcher keeps a view of the ConfigMaps, as a controller does. At the end it mu
 list. kube-apiserver serves lists from its own cache, so the view is compared with the store too.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections import Counter

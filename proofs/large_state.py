@@ -7,8 +7,6 @@ way to three large nodes. The run needs about five times the size as free disk s
 task fails, if an acknowledged write is lost, or if the nodes differ in the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

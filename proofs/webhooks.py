@@ -10,8 +10,6 @@ A few endpoints get events all the time. An event may arrive twice after a kill.
 In both parts, the receiver refuses some requests, and accepts some but responds with an error.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

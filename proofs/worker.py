@@ -5,8 +5,6 @@ round cuts the workers' connections, kills one supervisor, pauses the other beyo
 kills or pauses the leader. Both live workers must then take jobs again without help.
 """
 
-from __future__ import annotations
-
 import signal
 from collections import Counter
 from contextlib import AsyncExitStack, ExitStack

@@ -9,8 +9,6 @@ event gets the id of a lost one.
 revision was raised for an import is its own ancestor: it has a gap too, but has lost nothing.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

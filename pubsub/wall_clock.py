@@ -6,8 +6,6 @@ forwards, and a fast one stands still until the real time catches up. Anything s
 absolute time is due when `steady_ms + offset_ms` reaches that time.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple, Protocol
 
 import apsw

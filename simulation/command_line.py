@@ -4,8 +4,6 @@ Level `core` runs the Raft core and its log with a toy state machine, and is fas
 seeds. Level `node` runs whole production nodes, hook services and clients.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

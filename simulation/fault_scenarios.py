@@ -7,8 +7,6 @@ releases them, and `stage.prefer` sends most clients to one node. An *ambush* is
 for a node's action, such as sending a vote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Protocol

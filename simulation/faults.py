@@ -11,8 +11,6 @@ those that an event triggers are in triggered_faults.py.
   only Raft cores, and the one that runs whole nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from random import Random

@@ -7,8 +7,6 @@ This module checks nothing (simulation/linearizability.py does). A definite erro
 other missing result is `info`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum

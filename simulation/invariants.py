@@ -5,8 +5,6 @@ once. Each cites its rule (Raft, Fig. 2 and Fig. 3) and raises Violation. Both l
 checks: the core level with its own disks, the node level through `node/observer.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 

@@ -4,8 +4,6 @@ A name is `module:CONSTANT` in the module that reads it, `module:Class.parameter
 constructor, or a key of the node's configuration. No value may change what the product guarantees.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress

@@ -11,8 +11,6 @@ The search must not recurse, and must not return Linearizable after giving up. T
 exponential, so a search that exceeds its limit returns Undecided.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass

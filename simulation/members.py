@@ -4,8 +4,6 @@ invariants.py uses this to count majorities, so that a bug in the product's own 
 hide itself. A *uid* identifies a data directory, and changes when a node's disk is wiped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

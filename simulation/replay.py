@@ -5,8 +5,6 @@ The level `core` simulates only Raft with a toy state, and the level `node` simu
 of its schedule.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 A client's timeout and retry would hide a lost response, so requests are tracked inside the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ This is delta debugging (Zeller and Hildebrandt, 2002): remove ever smaller part
 and keep each reduction that fails in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from simulation.replay import RunSpec, SeedOutcome

@@ -7,8 +7,6 @@ alone, and `NodeStage` for runs of whole nodes. A *port call* is a node's call t
 resource, such as its disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

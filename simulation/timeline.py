@@ -8,8 +8,6 @@ A *moment* is one entry of the run's trace, and `drawn` lists the options and fa
 chose.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

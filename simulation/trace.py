@@ -13,8 +13,6 @@ otherwise:
   that text.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import deque

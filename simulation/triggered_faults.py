@@ -5,8 +5,6 @@ partition right after a read begins, or a power cut between a node's messages an
 `Faults` (faults.py) arms them, and calls `should_fire` for each action of a node.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

@@ -1,7 +1,5 @@
 """The true time that all machines of a run share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 EPOCH_MS = 1_700_000_000_000

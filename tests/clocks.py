@@ -10,8 +10,6 @@ A test uses one of three clocks:
 - The real clock if other processes or threads take part. Deadlines must be generous there.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 import time

@@ -4,8 +4,6 @@
 Linux's task clock also counts those that still run, were orphaned or came from a fork server.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import platform

@@ -4,8 +4,6 @@ A test worker holds millions of objects until it exits: modules, tests and their
 them takes longer than most tests, and each simulated run begins with a full collection.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Generator, Iterator
 

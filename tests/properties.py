@@ -1,7 +1,5 @@
 """A pytest plugin with the profiles of Hypothesis. Only `full` explores new examples."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers

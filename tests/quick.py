@@ -1,8 +1,6 @@
 """A pytest plugin for `./dev test --quick`: leave out the test modules that start processes or
 whole nodes, as their imports and fixtures show."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read the code of the `Rejection` that an operation has returned."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tremula.values.rejection import Rejection

@@ -4,8 +4,6 @@ Published plugins shuffle after pytest has grouped the tests by the parameters o
 so they start those fixtures' nodes and workers again for nearly every test.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 import pytest

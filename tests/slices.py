@@ -1,7 +1,5 @@
 """A pytest plugin for `--slice K/N`, which runs the K-th of N disjoint slices of the tests."""
 
-from __future__ import annotations
-
 import re
 from argparse import ArgumentTypeError
 from collections import Counter

@@ -1,7 +1,5 @@
 """Validate values against a JSON Schema so that undeclared fields fail."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jsonschema import Draft202012Validator, validators

@@ -5,8 +5,6 @@ of the workload, such as a slow handler or a pause between writes, needs a `# sl
 on its line. A lower bound on elapsed time is allowed, because load cannot break it.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ inside trio's scheduler: no `finally` block runs, child processes stay alive, an
 the same process fail. This plugin cancels the test's tasks first.
 """
 
-from __future__ import annotations
-
 import signal
 import traceback
 from collections.abc import Generator, Iterator

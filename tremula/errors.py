@@ -7,8 +7,6 @@ them. Branch on `code` and the fields, never on the message. This module must no
 or trio.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields

@@ -9,8 +9,6 @@ may declare. msgpack allocates memory for all declared items when it reads the h
 of nesting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence, Sized
 from functools import partial, wraps
 from itertools import islice

@@ -1,7 +1,5 @@
 """Compare the Python clients with each other, or with those of other systems."""
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

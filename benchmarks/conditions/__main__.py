@@ -1,7 +1,5 @@
 """Compare with etcd under overload, on slow disks and across regions. See README.md."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """The same requests for both systems: Tremula's production client, and a small one for etcd."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress

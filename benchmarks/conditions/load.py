@@ -1,7 +1,5 @@
 """Send requests in a closed loop or at a fixed rate, and record their outcomes."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The measurements. Each takes a running system and a duration, and returns figures by name."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -4,8 +4,6 @@ Each server has a veth link to the benchmark's own namespace, so clients reach i
 Packets for another server are routed through a TUN device, where a process holds them back.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import heapq

@@ -1,7 +1,5 @@
 """The rows of the comparison: a measurement, its conditions and Tremula's targets."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -3,8 +3,6 @@
 Each column is a new cluster of three nodes. The exit code is 1 if a figure misses its target.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each gets the measured cluster and an empty one that runs beside it, and returns figures by row.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The cluster of one column of the benchmark, with its webhooks, handlers or groups."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

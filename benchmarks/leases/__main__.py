@@ -1,7 +1,5 @@
 """Benchmark leases and locks against etcd's, in one run. See ../README.md."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The operations on leases and locks that the measurements need from a system."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass

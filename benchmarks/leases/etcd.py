@@ -1,7 +1,5 @@
 """etcd's leases and locks, with the requests that its Go client sends."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import AsyncIterator, Callable, Sequence

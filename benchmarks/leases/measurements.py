@@ -1,7 +1,5 @@
 """The measurements of leases and locks. The same code runs against both systems."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Tremula's leases and locks, through the production client."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial

@@ -3,8 +3,6 @@
 Each part is saved when it finishes, so the same command continues an interrupted run.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

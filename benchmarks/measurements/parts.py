@@ -1,7 +1,5 @@
 """The parts of a run: the benchmarks behind each table of docs/reference/measurements.md."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Find the systems that Tremula is compared with, and their versions."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

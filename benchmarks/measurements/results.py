@@ -1,7 +1,5 @@
 """Store the results of a run, together with the setup that they are valid for."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

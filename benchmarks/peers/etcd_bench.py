@@ -1,7 +1,5 @@
 """The etcd benchmarks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 

@@ -1,7 +1,5 @@
 """Three etcd processes on loopback, with their default settings: fsync on, snapshots on."""
 
-from __future__ import annotations
-
 import shutil
 
 from benchmarks.peers import etcd_messages

@@ -3,8 +3,6 @@
 The field numbers come from etcd's `rpc.proto`, `kv.proto` and `v3lock.proto`, and never change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 PUT = b"/etcdserverpb.KV/Put"

@@ -4,8 +4,6 @@ One thread and one selector drive all connections. At its deadline each loop wai
 flight, so that a failed call is never mistaken for an unfinished one.
 """
 
-from __future__ import annotations
-
 import re
 import selectors
 import time

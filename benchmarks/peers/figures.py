@@ -3,8 +3,6 @@
 A benchmark runs inside `benchmark()`, and calls `record` for each figure in each round.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -3,8 +3,6 @@
 The libraries themselves would take more of the shared cores than the servers do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import cycle
 

@@ -6,8 +6,6 @@ response headers: a unary call counts as failed if and only if it ends without a
 use HPACK's dynamic table like ordinary clients, so the server does its usual work per request.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections import deque

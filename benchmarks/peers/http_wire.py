@@ -4,8 +4,6 @@ Requests are encoded before they are sent, and responses are framed by Content-L
 to understand the responses of the two measured servers.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import time

@@ -1,7 +1,5 @@
 """The NATS JetStream benchmarks."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Three NATS JetStream servers on loopback, with file storage and an fsync before each ack."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from typing import Any

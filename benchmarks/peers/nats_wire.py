@@ -5,8 +5,6 @@ The caller encodes commands before timing starts. Incoming messages are sliced f
 and reconnecting, but nothing that would reduce the server's work.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from typing import Any, NamedTuple

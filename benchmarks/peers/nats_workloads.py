@@ -4,8 +4,6 @@ One thread and one selector drive all connections. Each publish is encoded in ad
 own inbox for the acknowledgement. At the deadline, a loop waits for the calls in flight.
 """
 
-from __future__ import annotations
-
 import itertools
 import selectors
 import time

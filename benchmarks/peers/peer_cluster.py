@@ -1,7 +1,5 @@
 """Run three servers of another system on loopback, and measure their CPU and memory usage."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

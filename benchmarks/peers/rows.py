@@ -1,7 +1,5 @@
 """The result of one workload of a peer, and the cost of an fsync."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

@@ -3,8 +3,6 @@
 Run it with a port. It is the lower bound for `./dev bench viewers`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

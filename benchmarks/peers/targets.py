@@ -1,7 +1,5 @@
 """Compare a figure with its target, and with its published value."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

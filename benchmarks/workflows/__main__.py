@@ -1,7 +1,5 @@
 """Measure workflows against DBOS, Temporal and Celery chords. See README.md."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -1,7 +1,5 @@
 """Start each system's server and its programs from programs/."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -5,8 +5,6 @@ keys, before the members join. Timing runs from the first delivery until every e
 delivered and every ack is committed, or until the time limit.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from random import Random
 from secrets import token_hex

@@ -12,8 +12,6 @@ are recorded per event: when it was sent, when the response arrived (after the c
 handler started.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from functools import partial

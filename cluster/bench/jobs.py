@@ -5,8 +5,6 @@ connection submits jobs, works on them, or does both. A run ends when the queue 
 jobs; by then a majority of the nodes has every completion on disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from secrets import token_hex
 from time import perf_counter

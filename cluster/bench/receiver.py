@@ -1,8 +1,6 @@
 """A minimal local webhook receiver, so that the benchmark measures delivery and not the
 receiver."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -6,8 +6,6 @@ cleanup of processes that handlers leave behind (*strays*), systemd and tracing.
 node. A node that must repair its state starts again in the same process, with `execve`.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import resource

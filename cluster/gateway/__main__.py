@@ -13,8 +13,6 @@ A gateway yields to the node when memory is scarce. The HTTP API also yields the
 does not, because its clients renew leases.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

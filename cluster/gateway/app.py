@@ -1,7 +1,5 @@
 """The ASGI application: route each request, and turn each error into a response."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from http import HTTPStatus

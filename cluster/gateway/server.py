@@ -1,7 +1,5 @@
 """Serve the HTTP API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Render the reference of all requests as Markdown."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Where a configuration file names a file (`secret_file`), a stored webhook holds 
 under a key without the suffix (`secret`). Listings never show this content. Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final

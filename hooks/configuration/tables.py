@@ -8,8 +8,6 @@ A key may have a second *spelling*, such as `timeout = "5s"` for `timeout_ms = 5
 converted before parsing, and errors use the spelling that the user wrote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, field, fields, replace
 from functools import partial

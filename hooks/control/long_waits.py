@@ -4,8 +4,6 @@
 node adds them for its own `failing_events`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 

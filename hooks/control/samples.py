@@ -1,7 +1,5 @@
 """Topics for synthetic events that are used to test a handler."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tremula.events.event import SYSTEM_TOPICS

@@ -5,8 +5,6 @@ The syntax is that of Debian's cron and cronie: an environment line applies to t
 here; `hooks.crontabs.crontab_handlers` writes the handlers that run them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ Commands come only from a node's own files; a schedule only decides when they ru
 recreates cron's environment: the home directory, the crontab's variables and the standard input.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

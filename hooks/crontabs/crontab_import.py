@@ -6,8 +6,6 @@ Each line becomes a schedule named `QUEUE.LABEL`, which submits jobs named `LABE
 *label* comes from the line's program, and the *digest* is a hash of its command and environment.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence

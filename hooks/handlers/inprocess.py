@@ -8,8 +8,6 @@ function under its timeout. An attempt may carry a *series* of further events, w
 another. Their effects are not committed yet, so each call gets the earlier ones in `earlier`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextvars import copy_context
 from dataclasses import replace

@@ -4,8 +4,6 @@ The check is best effort. The node only logs a warning and still registers the h
 missing item may appear later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -8,8 +8,6 @@ for each handler, so that together they stay within the handler's `concurrency`.
 A slow node also retires an executor, as long as faster workers have all of its functions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import trio

@@ -7,8 +7,6 @@ exactly that address. If an IPv6 address embeds IPv4 addresses, each of them mus
 Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from ipaddress import (
     IPv4Address,

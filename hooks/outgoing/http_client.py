@@ -9,8 +9,6 @@ does not depend on the number of other requests or connections, and requests sha
 hanging receiver could use up, except for the file descriptors of the process.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

@@ -3,8 +3,6 @@
 It uses h11 directly, because a general client costs three times as much per request.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress

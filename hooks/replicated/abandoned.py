@@ -14,8 +14,6 @@ its delivery attempts, or by `names`, the webhooks in the leader's files.
 Pure code that never raises for bad input.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any, Final

@@ -7,8 +7,6 @@ sent again.
 Pure code that never raises for bad input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import takewhile
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 Schedules store the rewritten expression, so nodes and clients of earlier releases can read it.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import blake2b
 from typing import Final

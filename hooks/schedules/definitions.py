@@ -1,7 +1,5 @@
 """Compare the definitions of schedules, and validate the arguments of their operations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pubsub.group_state.effect_unit import validate_operations

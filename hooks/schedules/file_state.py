@@ -10,8 +10,6 @@ with an old file changes nothing, and nodes with different files do not alternat
 Pure code that never raises for bad input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -11,8 +11,6 @@ of the next slot]`. It applies only if the stored slot is still the schedule's n
 The stored row calls the local time `shown_ms`. A *plan* is the result of one call of `firings`.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any, Final
 

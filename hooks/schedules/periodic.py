@@ -6,8 +6,6 @@ between nodes. So the leader checks the timing and computes that slot (`plan`), 
 stores the result as an ordinary schedule (`install`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any, Final, NamedTuple

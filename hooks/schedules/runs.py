@@ -6,8 +6,6 @@ that is proposed twice, or by two leaders, does nothing the second time. The pro
 following slot, so this module needs no time zone data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import NoneType
 from typing import Any, Final

@@ -6,8 +6,6 @@ All times are on the wall clock. `shown_ms` and `local_ms` both mean a slot's lo
 on a job submission exempts it from the defaults that workers register, as clients of 0.5 expect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any, Final, NamedTuple

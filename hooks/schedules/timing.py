@@ -10,8 +10,6 @@ whose minute or hour starts with `*` fires whenever the local clock shows a matc
 the skipped hour, and twice in the repeated one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import copy
 from dataclasses import dataclass

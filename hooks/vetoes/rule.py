@@ -6,8 +6,6 @@ code of a rule (a function, command or URL) is configured on each node and is no
 code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from enum import StrEnum

@@ -16,8 +16,6 @@ Pure code, no I/O. Operations (first argument `apply`) never raise for bad input
 argument `connection`) can be called from anywhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple

@@ -7,8 +7,6 @@ A node reports consecutive failures periodically, and the first success after th
 failures cause no log entries.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -10,8 +10,6 @@ and the disabling. Neither one failure nor two far apart can disable a webhook.
 Pure code that never raises for bad input.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

@@ -1,7 +1,5 @@
 """Build the body and content headers of a webhook request in its configured format. Pure code."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Read the body of an incoming webhook, which is JSON or a URL-encoded form. Pure code, no I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

@@ -7,8 +7,6 @@ Duplicates are detected by signed content where that identifies a delivery, beca
 could change an unsigned id header while replaying a captured body. Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from hashlib import sha256

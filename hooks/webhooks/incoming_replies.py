@@ -5,8 +5,6 @@ Discord wait for fifteen minutes. Any other reply is escaped as plain text and c
 If the sender asked for suggestions, each line is one. Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@ A secret is used exactly as the sender's settings show it; for Discord it is the
 Pure code: the time is an argument.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping

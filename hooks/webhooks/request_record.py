@@ -4,8 +4,6 @@ It has the headers without credentials, and the start of the response body. A te
 records the whole request.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Mapping

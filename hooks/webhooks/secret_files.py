@@ -6,8 +6,6 @@ They come from a file, or from the replicated state (`hooks.configuration.stored
 `settings["contents"][key]` takes the place of the file, as `[[text, expiry time or None], ...]`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final

@@ -5,8 +5,6 @@ request, records it for the history, and raises `TryAgain` for a retry or `Refus
 failure. A webhook with an *owner* belongs to a customer, and has its own list of allowed networks.
 """
 
-from __future__ import annotations
-
 import resource
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping

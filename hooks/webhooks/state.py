@@ -18,8 +18,6 @@ like a handler from a file.
 Pure code that never raises for bad input.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple

@@ -7,8 +7,6 @@ Most webhooks run *on demand*: the node calls `handler_of` when one has events. 
 of the two runs (`_is_taken`). An *owner* is a customer that has its own namespace of webhooks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any, Final

@@ -10,8 +10,6 @@ change its structure.
 Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

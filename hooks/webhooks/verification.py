@@ -5,8 +5,6 @@ sender posts a random challenge, and the receiver signs it with a key derived fr
 an echo server nor an unrelated receiver can pass.
 """
 
-from __future__ import annotations
-
 import secrets
 from base64 import b64encode
 from collections.abc import Callable, Mapping, Sequence

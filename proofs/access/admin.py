@@ -1,7 +1,5 @@
 """Operate a cluster that requires tokens, which the clients of `RealCluster` do not have."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """A million events through two groups on this machine, under faults."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -5,8 +5,6 @@ Timestamps come from the machine's monotonic clock, which all processes share. O
 the group. `HandledEvent.read` parses the file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

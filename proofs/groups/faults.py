@@ -1,7 +1,5 @@
 """The faults injected into nodes and consumers while events are published and handled."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

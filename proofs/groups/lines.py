@@ -4,8 +4,6 @@ A package's lines stand in one file, and one task publishes a file from its begi
 the log must hold the lines of each key exactly once and in the order of the index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field

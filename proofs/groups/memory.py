@@ -1,7 +1,5 @@
 """Monitor the memory usage of processes through Linux's /proc."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """The proof's publisher and consumer processes, tracked across restarts."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

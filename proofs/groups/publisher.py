@@ -4,8 +4,6 @@ The client resends an unacknowledged batch with the same sequence number, so it 
 file's next batch is sent only after the previous one is acknowledged.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

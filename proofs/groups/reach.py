@@ -1,7 +1,5 @@
 """Connect the proof's programs to the cluster, using the settings that they are started with."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path

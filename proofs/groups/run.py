@@ -1,7 +1,5 @@
 """Run the proof: publish a large text, consume it in two groups under faults, and verify it."""
 
-from __future__ import annotations
-
 import heapq
 import json
 import signal

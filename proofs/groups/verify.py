@@ -4,8 +4,6 @@ This module does no I/O. It processes a million events and records, so it keeps 
 each.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Import Debian's package index and run hooks on it, while nodes are killed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

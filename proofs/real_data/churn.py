@@ -4,8 +4,6 @@ Each writer waits for every response before it continues, even while nodes fail.
 change must appear in the log exactly once and in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

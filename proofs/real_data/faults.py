@@ -1,7 +1,5 @@
 """The proof's import, and the faults injected into the nodes while it runs."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

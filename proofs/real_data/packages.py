@@ -4,8 +4,6 @@ One record per stanza: the key is `packages/<name>/<version>`, the value the sta
 JSON object.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterable, Iterator

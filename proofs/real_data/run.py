@@ -1,7 +1,5 @@
 """Run the proof: import the index while killing nodes, then verify every node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The check functions are pure: they take keys, events and runs, and return results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

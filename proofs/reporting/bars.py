@@ -1,7 +1,5 @@
 """Progress of the proof's phases: bars on a terminal, one line per finished phase elsewhere."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The shared command-line shell of the proofs: folder, progress, result table and exit code."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Awaitable, Callable

@@ -8,8 +8,6 @@ between the first and the last third of the rest. Single errors are only counted
 machine causes timeouts. A run of less than 30 minutes is too short to judge growth.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -1,7 +1,5 @@
 """One use of each feature, with a check of its result. A function raises if the use failed."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import os

@@ -1,7 +1,5 @@
 """The Python handlers and jobs of the soak. Each replies to its event by writing a key."""
 
-from __future__ import annotations
-
 from tremula import Effect, HookContext, hook, job, put, respond
 
 

@@ -1,7 +1,5 @@
 """Sample the resources of the servers' processes, and judge whether they stay level."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

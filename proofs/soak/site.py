@@ -1,7 +1,5 @@
 """The servers of the soak, and what its features share."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import AsyncIterator

@@ -5,8 +5,6 @@ use. The code of `search` hangs and segfaults throughout. In each round both tea
 back. Then one worker of each is killed, the other is paused, and the leader is killed.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sysconfig

@@ -5,8 +5,6 @@ PostgreSQL is added halfway, and PostgreSQL then crashes and stays down while tr
 Some accounts never change, and some are deleted during that outage. Nothing is repaired.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from contextlib import ExitStack, suppress

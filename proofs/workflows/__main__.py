@@ -5,8 +5,6 @@ are paid or cancelled in the next round, or never paid. A paid order calls a hoo
 races with the call's timeout. Halfway, the workers are replaced by a version with one more step.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ Every step books a value in the ledger as an effect, and records its execution i
 worker also runs the hook that paid orders call.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

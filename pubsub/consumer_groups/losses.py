@@ -13,8 +13,6 @@ Events that were removed before a group started are not losses. `record_start` s
 end, and `expected_from` lets readers ignore that gap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Any, Final, NamedTuple
 

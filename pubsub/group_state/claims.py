@@ -9,8 +9,6 @@ rows, so no counter can drift. A claim *holds* a blocked job, so that later clai
 until `holds.release_keys` makes it ready.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -11,8 +11,6 @@ to the job's current lease, because the end of a lease closes them all.
 `apply.followed_jobs` spares all other jobs a query. It may have outdated ids, but never lacks one.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import apsw

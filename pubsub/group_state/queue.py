@@ -5,8 +5,6 @@ outcomes call `complete`, `record_failure`, `postpone` or `dead_letter`. `claims
 jobs a worker gets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

@@ -12,8 +12,6 @@ The queue calls `admit_or_hold` when a job becomes due, and `charge_or_hold` whe
 to start it. Only the second takes a token. `job.due` calls `admit_due`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import apsw

@@ -13,8 +13,6 @@ It returns the first matching revisions, and an estimate of how many follow. `ba
 up. `waiting_among` also leaves out the events that its caller no longer counts as waiting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache
 from itertools import compress

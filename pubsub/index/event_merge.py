@@ -8,8 +8,6 @@ number`. A *stretch* replaces the postings of a term that all events of a range 
 writes a GROWING run. When that is complete, it becomes LIVE, and its inputs become DEAD.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Final

@@ -7,8 +7,6 @@ The indexes of this module have conditions that only its queries repeat. So SQLi
 for a statement of apply, which would then step over all finished jobs of a key.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import re

@@ -5,8 +5,6 @@ The clients of a core-level run write unique values to keys, and report each ope
 client had seen when it began, and its result must not be older than that.
 """
 
-from __future__ import annotations
-
 import msgpack
 
 from cluster.core.raft.log import LogEntry

@@ -4,8 +4,6 @@ It makes one change at a time, as the leader allows. A node whose directory was 
 added again. The number of voters drifts down to one and up again.
 """
 
-from __future__ import annotations
-
 from cluster.core.raft.membership import Change, Membership
 from simulation.core.hosts import Hosts
 from simulation.core.process import Process

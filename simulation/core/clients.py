@@ -7,8 +7,6 @@ recorded in the history for the linearizability check, and reported to the `Chec
 the newest version of the key that any client had seen when it began.
 """
 
-from __future__ import annotations
-
 from cluster.core.machine import operations
 from simulation.core.hosts import Hosts
 from simulation.core.process import Process

@@ -8,8 +8,6 @@ public functions are fault *scripts*: generators that yield a delay or a conditi
 *stage* is the interface through which faults act on the simulated nodes (simulation/stage.py).
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from random import Random
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 It passes the same tests as `raft.db`. A new process sees only what reached the `DurableLog`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

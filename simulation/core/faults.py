@@ -6,8 +6,6 @@ calling the method `_x`. A fault with several steps is a *script*, a generator t
 or a condition to wait for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

@@ -5,8 +5,6 @@ callbacks, which `run_until` calls in order. Processes and the network call back
 deliver messages and to check the invariants. `World` (world.py) adds the clients and the faults.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from random import Random

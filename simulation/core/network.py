@@ -5,8 +5,6 @@ notified. A one-way cut only holds messages back, and neither end notices. Messa
 just before it died may still arrive, because its host delivers them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, Protocol

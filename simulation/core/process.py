@@ -11,8 +11,6 @@ work to `step_cost`. Its messages, and the next step, are delayed by that time.
 `crash_point`, which raises `Crashed` once a fault's countdown has run out.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from random import Random

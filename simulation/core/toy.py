@@ -5,8 +5,6 @@ entry is one transaction, but only a checkpoint is synced, so that a power loss 
 checkpoint and a killed process loses nothing.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any

@@ -6,8 +6,6 @@ cluster must elect a leader, catch up to within 50 entries and serve every clien
 time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from random import Random

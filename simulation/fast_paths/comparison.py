@@ -5,8 +5,6 @@ not change any outcome. Random operations (generator.py) are applied to two in-m
 `fast` one uses the production settings, and the `plain` one has the optimizations turned off.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from random import Random

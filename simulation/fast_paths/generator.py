@@ -8,8 +8,6 @@ arguments, as they appear in the Raft log. A *series* is several requests of one
 operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any, Final

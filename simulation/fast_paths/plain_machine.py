@@ -1,7 +1,5 @@
 """The state machine without its fast paths. A new fast path gets its switch here."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

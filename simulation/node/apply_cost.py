@@ -6,8 +6,6 @@ ten per row read) and pages touched. The rates approximate a slow processor, inc
 per row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final

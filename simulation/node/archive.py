@@ -1,7 +1,5 @@
 """Every event that any node has applied in a run, including those that retention removed later."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from pubsub.log import Batch

@@ -9,8 +9,6 @@ a dead letter), or *held* behind an earlier event with its key. The *cursor* is 
 that the group has read. A *step* is the log entries between two observations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 

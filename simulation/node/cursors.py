@@ -11,8 +11,6 @@ its events are completed. A member is *fenced* if it uses the token of a partiti
 A *sleeping* group is idle and has no partition rows.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple

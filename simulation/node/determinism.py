@@ -8,8 +8,6 @@ This is the only file that uses trio's private settings. tests/simulation/node/t
 the trio version that it was written for.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, MutableSequence

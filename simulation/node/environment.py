@@ -4,8 +4,6 @@ A *workload* is a set of simulated clients with the checks for one feature (work
 is a simulated host, on which a production node starts, crashes and restarts.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from random import Random
 

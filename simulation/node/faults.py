@@ -5,8 +5,6 @@ and their links. `NodeFaults` adds more kinds. The base class injects a fault of
 the method `_x`. Only the first node's clock is made to jump or drift.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random

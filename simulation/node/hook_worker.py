@@ -6,8 +6,6 @@ Only the executor is simulated. Like the real ones, it gives up an attempt at th
 *lease*, which is the time until which no other worker gets its event. It enforces no timeouts.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar

@@ -5,8 +5,6 @@ clock, the network and the disks. The `observer` checks invariants on every node
 the machines through the `stage`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager

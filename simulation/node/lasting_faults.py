@@ -5,8 +5,6 @@ of kind `x` is the method `_x`. A fault has *settled* once its node is steadily 
 that leaves the node partly working never settles.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

@@ -10,8 +10,6 @@ that dies breaks its sessions immediately or, after a power loss, silently.
 has come and the link is not cut.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections import deque
 from collections.abc import Callable, Collection

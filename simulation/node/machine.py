@@ -8,8 +8,6 @@ The *ports* are the interfaces through which a node reaches the network, clocks 
 its disk across restarts. Faults call methods such as `crash` and `corrupt_byte`.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

@@ -11,8 +11,6 @@ for those of consumer groups. It also compares the digest of the state with that
 All applied entries and events are copied to the `archive`, which the workloads read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

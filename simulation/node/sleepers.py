@@ -10,8 +10,6 @@ when a matching event arrives. The checks are:
 Events are matched here one by one, without the product's index of patterns.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import apsw

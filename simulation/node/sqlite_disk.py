@@ -19,8 +19,6 @@ Nothing is really synced, and nothing outside the added folders is changed. Seve
 a disk, but a seed then no longer reproduces a run.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

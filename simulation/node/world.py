@@ -12,8 +12,6 @@ workload must finish in time. The nodes' logs and states are then compared with 
 the *plain* state, which applies the same entries without optimizations.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable, Collection

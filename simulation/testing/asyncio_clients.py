@@ -8,8 +8,6 @@ connections. The two subclasses here replace them, so that a test's asyncio code
 deterministic.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

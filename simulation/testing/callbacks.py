@@ -6,8 +6,6 @@ fake or connect to a real service. This module inspects the callbacks' bytecode 
 that they use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dis import Instruction

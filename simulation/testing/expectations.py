@@ -3,8 +3,6 @@
 Pure code. It describes each mismatch, with the revisions of the events.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Literal

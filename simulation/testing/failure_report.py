@@ -1,7 +1,5 @@
 """The report of a failed run: its random options, and each node's last events and log lines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from simulation.trace import Trace, TraceEntry

@@ -7,8 +7,6 @@ virtual asyncio loop. `Crashed` is an injected crash of the host alone, after wh
 loaded again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ node therefore executes the modules again and runs the functions of its own copi
 every copy.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Mapping, Sequence

@@ -8,8 +8,6 @@ A test passes its *fakes* of those systems as `outside`, and each node's hook mo
 for each. A *trap* (`Cluster.crash_at`) kills the node that makes the next matching call.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass

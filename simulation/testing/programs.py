@@ -1,7 +1,5 @@
 """Client programs that a scenario starts. Each has its own host, so faults can hit it alone."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import closing

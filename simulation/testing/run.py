@@ -12,8 +12,6 @@ Meanwhile `_poll` copies the log and looks for broken invariants. The first erro
 ends the run, and `play` raises it. The other public methods mostly serve `Cluster`.
 """
 
-from __future__ import annotations
-
 import math
 import random as global_random
 import tempfile

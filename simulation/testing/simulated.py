@@ -1,7 +1,5 @@
 """The object behind the `simulated_cluster` fixture, which runs scenarios under one seed."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ The attempt is abandoned and its node's modules lose their state, but the job is
 Killing the node instead would cost a lease for each step, and exhaust the queue's `losses_max`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -13,8 +13,6 @@ timers.
 and jump to just before it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Each simulated process has one. A trio task of the process's host runs it one it
 so the seed decides when it runs, and it stands still while the host is frozen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """The hook that generated programs call in place of some steps. It commits the same report."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -6,8 +6,6 @@ polls `next_request` to start, signal, cancel or retry the run. Afterwards model
 record.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from simulation.workflows.generator import generate

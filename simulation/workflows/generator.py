@@ -14,8 +14,6 @@ four scenarios:
 - `deploy`: the code is replaced during a wait. Only the new code has the `Patched` steps.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from dataclasses import replace

@@ -8,8 +8,6 @@ The function is called again for each attempt or replay, which its fencing token
 program's *parts* are separated by `run.restart`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import inspect

@@ -4,8 +4,6 @@ interpreter.py uses these to run the concurrent parts of generated workflows. A 
 `gather`, or `race`, in which the first branch to end cancels the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

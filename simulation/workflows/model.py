@@ -6,8 +6,6 @@ several outcomes, it follows the one that the run's last attempt has seen. That 
 must explain what all attempts have started and committed. A fencing `token` identifies an attempt.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from itertools import accumulate, dropwhile

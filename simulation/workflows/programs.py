@@ -4,8 +4,6 @@ A *program* describes a workflow function as data. generator.py draws random one
 executes them with the real workflow API, and model.py checks the results.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

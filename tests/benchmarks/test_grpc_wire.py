@@ -1,7 +1,5 @@
 """Test the benchmark's gRPC client against a scripted server: framing, flow control and errors."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

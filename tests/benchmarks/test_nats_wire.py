@@ -1,7 +1,5 @@
 """Test the benchmark's NATS client against a scripted server: parsing, headers and errors."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Test what the NATS workloads send and count, against a scripted server."""
 
-from __future__ import annotations
-
 import re
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Temporary certificates for TLS tests: a small CA and contexts that use it."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import ssl

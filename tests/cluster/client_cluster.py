@@ -1,7 +1,5 @@
 """Servers on one fake node, and options with short timeouts, for client tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace

@@ -4,8 +4,6 @@ As in the real engine, all operations submitted since the last tick become one e
 run in the same order: results, `on_applied`, `on_flush`. Set attributes to inject faults.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A minimal client that follows only docs/reference/protocol.md."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """A server for a fake node, and client connections that are closed together with it."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Create tokens on a fake node, and open clients that present them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.machine.access import secrets

@@ -1,8 +1,6 @@
 """The store that the clients run against. With TREMULA_TEST_STORE=etcd it is a real etcd, which
 shows whether a failure is Tremula's."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """CoreDNS's etcd plugin on three nodes, with the leader killed in the middle."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Elections of the npm package etcd3, whose gRPC library sends GOAWAY with calls in flight."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """etcdctl on three nodes, with the leader killed in the middle."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

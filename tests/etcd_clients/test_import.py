@@ -1,7 +1,5 @@
 """`cluster import etcd`, from a real etcd to a real node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """kubeadm's preflight checks, with Tremula as the external etcd."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """kube-apiserver and kubectl on three nodes, with the leader killed in the middle."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -1,7 +1,5 @@
 """Patroni with two PostgreSQL instances on three nodes, with the leader killed in the middle."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

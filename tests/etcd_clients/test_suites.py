@@ -3,8 +3,6 @@
 The expected totals are those against etcd 3.4.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Traefik's etcd provider on three nodes, with the leader killed in the middle."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import httpx

@@ -1,7 +1,5 @@
 """Two Vault servers with high availability on three nodes, with the leader killed in the middle."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 An update is redelivered until `getUpdates` is called with an offset beyond its id.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Start each application in examples/ with its ./run script, and use it as its README describes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Run all examples in configs/examples on three real nodes, and check the effect of each."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

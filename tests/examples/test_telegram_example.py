@@ -1,7 +1,5 @@
 """The Telegram poller of examples/memory against a server that fails."""
 
-from __future__ import annotations
-
 import runpy
 from contextlib import nullcontext
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 Also lists the requests that held the event loop longest, which a test cannot measure reliably.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

@@ -1,7 +1,5 @@
 """One valid call of every request, and the state that makes it valid."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from enum import Enum
 from hashlib import sha256

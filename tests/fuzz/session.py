@@ -1,7 +1,5 @@
 """Send damaged requests to a live node, and report crashes, faults and changes after a refusal."""
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import AsyncIterator, Sequence

@@ -4,8 +4,6 @@ Run `python -m tests.fuzz.stalls [SCENARIO ...]`. The figure is the CPU time of 
 any task of the node while the request is served.
 """
 
-from __future__ import annotations
-
 import gc
 import reprlib
 import sys

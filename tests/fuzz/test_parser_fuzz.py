@@ -3,8 +3,6 @@
 Each one returns a usable value or raises ValueError. For a longer run, set TREMULA_FUZZ_EXAMPLES.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

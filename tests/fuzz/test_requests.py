@@ -1,7 +1,5 @@
 """Every row of the request table, with wrong types, deep nesting and extreme sizes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Wrong types, deep nesting and extreme sizes, and where to put them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import deepcopy
 from random import Random

@@ -30,8 +30,6 @@ Later formats add:
   a job that was taken from a silent worker, one that is kept within a budget, and an ignored start
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

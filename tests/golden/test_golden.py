@@ -1,7 +1,5 @@
 """Tests that data directories written by earlier releases can always be opened."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Send commands and requests to a real cluster without racing a deadline."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Make sure that a test, benchmark or proof leaves no process behind, however it ends."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Apply log entries to a state machine as the engine does, and inspect the result."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from typing import Any

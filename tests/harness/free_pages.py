@@ -1,7 +1,5 @@
 """Leave free pages in the state of a real cluster, for `cluster defrag` to reclaim."""
 
-from __future__ import annotations
-
 from tests.harness.waiting import until
 from tremula.client import Client
 

@@ -1,7 +1,5 @@
 """A gateway process for tests."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Read files that other processes are still appending to."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -1,7 +1,5 @@
 """Worker processes for a proof, their records, and a relay that can drop connections."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import AsyncIterator, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Choose the leader of a real cluster, and keep it while processes stall."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final

@@ -5,8 +5,6 @@ acknowledged number must be exactly one event, and a number with an unknown outc
 numbers of each key must increase through the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final

@@ -1,7 +1,5 @@
 """Change the membership of a real cluster, and wait for the change."""
 
-from __future__ import annotations
-
 from tests.harness.ports import HOST
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until

@@ -1,7 +1,5 @@
 """Reserve loopback ports for test nodes, and check whether a server listens on one."""
 
-from __future__ import annotations
-
 import random
 import socket
 from collections.abc import Iterator

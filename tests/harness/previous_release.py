@@ -1,7 +1,5 @@
 """Run code of earlier releases, from the repository's history and with this interpreter."""
 
-from __future__ import annotations
-
 import fcntl
 import io
 import subprocess

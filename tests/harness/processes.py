@@ -7,8 +7,6 @@ Every wait has a deadline, and a failure shows the end of the nodes' logs. Only 
 here are signalled, each by its pid. Tests observe a node only through its ports, exit code and log.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import ssl

@@ -1,7 +1,5 @@
 """Run a user's tests in a separate pytest process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A benchmark or proof that is terminated leaves no process behind."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -8,8 +8,6 @@ Both functions return the condition's first true value. To show that something d
 wait for a later event that would follow it, and then check.
 """
 
-from __future__ import annotations
-
 import inspect
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The newer of the system's time zone data and the `tzdata` package is used."""
 
-from __future__ import annotations
-
 import shutil
 import zoneinfo
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A short run of `./dev proof groups`, and tests of its checks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

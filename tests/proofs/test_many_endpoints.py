@@ -1,7 +1,5 @@
 """The proof and the benchmark for many endpoints, at a small size."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A short run of `./dev proof real-data`, and tests of its checks."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

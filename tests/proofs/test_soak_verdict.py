@@ -1,7 +1,5 @@
 """The soak's verdict on the samples of a process."""
 
-from __future__ import annotations
-
 from proofs.soak.resources import Sample, compare
 
 LEVEL = Sample(rss_mib=150, descriptors=40, threads=5, cpu_s=0, pid=1)

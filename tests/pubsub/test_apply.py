@@ -1,7 +1,5 @@
 """`Apply.alike`, which reports whether all events of an entry share topic, key and metadata."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The index that finds the readers interested in an event."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

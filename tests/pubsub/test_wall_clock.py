@@ -1,7 +1,5 @@
 """Wall clock corrections, which must not affect durations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

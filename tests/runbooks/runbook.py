@@ -1,7 +1,5 @@
 """Read the commands and the expected output of a page in docs/runbooks."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Final

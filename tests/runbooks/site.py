@@ -1,7 +1,5 @@
 """The machines that the runbooks describe, as folders and loopback addresses of this one."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pty

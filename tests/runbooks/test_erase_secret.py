@@ -1,7 +1,5 @@
 """docs/runbooks/erase-secret.md"""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

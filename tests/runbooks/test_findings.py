@@ -1,7 +1,5 @@
 """The runbooks for the findings of `cluster doctor` on a working cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Every check of `cluster doctor` has a runbook, and every runbook has a test."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Follow docs/runbooks/set-up.md, and check that the defaults are safe."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

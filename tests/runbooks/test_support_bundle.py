@@ -1,7 +1,5 @@
 """Follow docs/runbooks/support-bundle.md."""
 
-from __future__ import annotations
-
 import json
 import signal
 

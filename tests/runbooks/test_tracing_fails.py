@@ -1,7 +1,5 @@
 """Follow docs/runbooks/tracing-fails.md."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.harness.servers.collector import exporter_environment

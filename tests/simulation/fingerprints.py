@@ -1,7 +1,5 @@
 """Compute one seed's fingerprint in processes with different string hash seeds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

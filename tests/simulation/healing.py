@@ -1,7 +1,5 @@
 """Measure how long a cluster takes to accept writes."""
 
-from __future__ import annotations
-
 import trio
 
 from cluster.core.machine import operations

@@ -1,7 +1,5 @@
 """Simulations of whole nodes in which the test injects each fault."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """`python -m simulation` as people use it: replay, sweep, shrink, pages, and what it refuses."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

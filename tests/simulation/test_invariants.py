@@ -1,7 +1,5 @@
 """Each invariant check fails on a synthetic violation and passes on correct behaviour."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace

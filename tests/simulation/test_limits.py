@@ -1,7 +1,5 @@
 """The limits that seeds shrink exist in the product, and are restored after a run."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The linearizability checker, against example histories, a brute-force checker and a register."""
 
-from __future__ import annotations
-
 import heapq
 import random
 import time

@@ -1,7 +1,5 @@
 """The HTML timeline of a run, parsed as a browser would: elements, attributes and data."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

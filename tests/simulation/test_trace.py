@@ -1,7 +1,5 @@
 """A run's fingerprint, its text table, and the spans derived from its moments."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

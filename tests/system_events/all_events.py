@@ -7,8 +7,6 @@ Events are read from the log, deliveries from the handlers' records (`recording_
 the runs of file handlers from each node's attempt history.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Check the order in which a handler has received its events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 

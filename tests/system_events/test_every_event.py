@@ -1,8 +1,6 @@
 """Every handler type handles every event type on three real nodes, both without faults and when the
 leader dies between applying events and delivering them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path

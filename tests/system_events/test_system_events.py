@@ -1,7 +1,5 @@
 """The system events that a cluster of real processes writes to its own log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

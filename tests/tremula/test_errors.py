@@ -1,7 +1,5 @@
 """The registry of errors: complete, documented, and the same on both ends of the wire."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for encoding and decoding the native protocol, including invalid input."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Check the protocol reference: its wire examples, its numbers and the request table."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Pack the TypeScript client, install it, and run its tests against real nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

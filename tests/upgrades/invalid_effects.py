@@ -1,7 +1,5 @@
 """Effects with invalid arguments, whose rejections become replicated data."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 EVENT: Final = ["t", None, b"", None]

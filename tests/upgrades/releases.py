@@ -1,7 +1,5 @@
 """Restart a real node with another release, and check which entries the cluster writes."""
 
-from __future__ import annotations
-
 from tests.harness.processes import RealCluster
 from tremula import TrioClient
 

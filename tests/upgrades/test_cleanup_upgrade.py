@@ -1,7 +1,5 @@
 """A run that has cleaned up does not continue unasked, whichever release began it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import AsyncIterator

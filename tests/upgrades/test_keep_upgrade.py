@@ -1,7 +1,5 @@
 """The `keep` of functions, from release 0.8 to a confirmed upgrade."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

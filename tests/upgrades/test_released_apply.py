@@ -3,8 +3,6 @@
 Equal digests do not show that: they leave out messages, on whose size later decisions can depend.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 released_wording.txt is the output of `messages(9)` with the code of that release (eb56743).
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

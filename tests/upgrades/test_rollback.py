@@ -1,7 +1,5 @@
 """While the data format is held back, the last release can take over every file of this one."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Stories and the tags of runs, from release 0.8 to a confirmed upgrade."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs that are in flight while nodes and workers are upgraded from earlier releases."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import AsyncIterator

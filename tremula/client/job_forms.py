@@ -4,8 +4,6 @@ A worker runs on trio, but its functions may be sync or use asyncio. `WorkerClie
 matching kind of client, and `JobInThread` gives a sync function a job with blocking methods.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final, TypeVar

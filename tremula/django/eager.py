@@ -5,8 +5,6 @@ at once, nested. If a task enqueues itself, directly or through others, the new 
 until the outermost task has ended, or cancelled if it has a delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@ cluster starts at 1,000, then events up to 100 keep their old ids, and a reader 
 events that are lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, Self
 

@@ -1,7 +1,5 @@
 """Make a hook's requests wait for the effects of the earlier events of its key."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

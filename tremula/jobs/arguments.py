@@ -11,8 +11,6 @@ Other decorators complicate this. They may supply parameters themselves, which a
 arguments, so `decode` tries several forms of the call.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

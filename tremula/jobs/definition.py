@@ -4,8 +4,6 @@
 and `using` returns a copy with other options. Workers use its `Policy`.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence

@@ -9,8 +9,6 @@ for the options of a `@job` decorator, which may be incomplete without those of 
 `merge_job_options` combines the two, before they are converted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final, TypedDict

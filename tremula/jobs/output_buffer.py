@@ -4,8 +4,6 @@ A batch stays here until the cluster has acknowledged it, and apply ignores one 
 So two senders need not wait for each other: the final flush just repeats what is in flight.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import deque

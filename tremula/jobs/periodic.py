@@ -1,7 +1,5 @@
 """The option `schedule` of `@job` and of Django's tasks (docs/adr/0091-periodic-jobs.md)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field

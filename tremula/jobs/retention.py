@@ -1,7 +1,5 @@
 """For how long finished jobs and runs are kept: what their workers declare, and clients send."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 docs/reference/live-output.md specifies the protocol. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final, Literal, NamedTuple
 

@@ -6,8 +6,6 @@ Sessions do not interpret the bytes and never raise for network failures. On a b
 `receive` returns `b""`, and `close_reason` has the cause.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Awaitable, Callable

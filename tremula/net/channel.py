@@ -6,8 +6,6 @@ and buffers what does not fit.
 A network failure closes the channel, and `close_reason` has the cause.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Open sessions of bytes, with or without TLS. The simulator replaces `Dialer` and `Session`."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl

@@ -6,8 +6,6 @@ connection without acknowledgements is reported so that it can be reopened (docs
 module never closes a connection itself.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

@@ -4,8 +4,6 @@ Nodes, gateways and clients all use this. Files are compared by `stat`, which fo
 links, so writing in place, renaming, and Kubernetes' swap of a linked directory are all noticed.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 import stat

@@ -4,8 +4,6 @@ It uses memory BIOs so that its sends are immediate too; handing them to another
 rate of small requests.
 """
 
-from __future__ import annotations
-
 import ssl
 from typing import Generic, TypeVar
 

@@ -13,8 +13,6 @@ or set aside for the operator. A scanned row is (id, nonce, size, effect), where
 if it is large. Its id and nonce identify it.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import defaultdict

@@ -3,8 +3,6 @@
 Each module that uses some runs its check when it is imported, so a change cannot go unnoticed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from concurrent.futures import thread

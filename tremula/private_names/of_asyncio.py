@@ -3,8 +3,6 @@
 Workflows must know how their tasks wait for each other, for which there is no public interface.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -4,8 +4,6 @@ Each part calls its `check_for_` function before it uses them. If a new version 
 name, `require` then raises an error that names it.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import trio

@@ -10,8 +10,6 @@ NAME is a string; ID and VALUE are packed tuples. The additional `#` after VALUE
 different lengths apart, and sorts a value before its extensions. This is a stored format.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, field

@@ -9,8 +9,6 @@ sorts before its extensions, and its key is a prefix of their keys and of no oth
 that role, `-` and `.` would need escapes, because they sort before it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote

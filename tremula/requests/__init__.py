@@ -14,8 +14,6 @@ its implementation without importing it, and its annotations are resolved on fir
 in `types/base.py`, and `t` as the feature's module in `types/`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tremula.requests.features import FEATURES

@@ -5,8 +5,6 @@ on the node may have two plugins: `machine_plugin.py` for its tables and its par
 `node_plugin.py` for its permissions, timers, tasks, metrics and checks.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from importlib import import_module
 from importlib.util import find_spec

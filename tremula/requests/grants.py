@@ -1,7 +1,5 @@
 """The actions that a grant can allow, and the built-in roles, in the order of listings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, Literal
 

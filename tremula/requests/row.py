@@ -11,8 +11,6 @@ The permission is an action, here with the argument that holds its scope, or a f
 a version of that log's format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from functools import cached_property

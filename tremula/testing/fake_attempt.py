@@ -5,8 +5,6 @@ to `settle`. Subclasses for jobs and hooks record it. The attempt also supplies 
 through the three `of_` methods.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence

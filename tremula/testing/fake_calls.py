@@ -5,8 +5,6 @@ A call is a `client.call`: an event for one hook, whose sender waits for the res
 has failed or expired.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from tremula.errors import Malformed, Rejected

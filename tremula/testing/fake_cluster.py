@@ -8,8 +8,6 @@ for a call or a reply: a thread of the server then runs the hooks, and advances 
 there is a result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import defaultdict

@@ -9,8 +9,6 @@ delivers every existing key, after its `on_reset` function if it has one. A *res
 pass. Its failures are retried without end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple

@@ -6,8 +6,6 @@ attempt, whose writes may add events for the next round. A *hop* is one link in 
 hooks that trigger each other, and their limit bounds the rounds.
 """
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Callable, Iterator, Sequence

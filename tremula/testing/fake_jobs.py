@@ -10,8 +10,6 @@ the new one, or refuse. A debounced job replaces the waiting one, up to `debounc
 first.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@ its *hops* (how many hooks have triggered each other up to it). As on a node, to
 refused, unless a hook has raised its `max_hops`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ Filters and the complete validation need a node's code. `_node_rules` imports th
 installed. With only `tremula-client`, a hook with a filter is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 

@@ -1,7 +1,5 @@
 """The signals of a `FakeCluster`. A run is one of its jobs, which never takes a signal."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Serve the native protocol on loopback, so that the production clients reach a `FakeCluster`."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

@@ -7,8 +7,6 @@ passes it to the part that has the keys, topics, calls or jobs. Those in `_write
 validated, and recorded for the test to inspect.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

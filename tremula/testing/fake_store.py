@@ -1,7 +1,5 @@
 """The keys of a `FakeCluster`."""
 
-from __future__ import annotations
-
 from operator import eq, ge, gt, le, lt, ne
 from typing import Any, Final
 

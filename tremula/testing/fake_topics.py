@@ -5,8 +5,6 @@ which accepts one reply until it expires. When the test advances the clock, `due
 to stop, and `apply_due` fires or expires what is due.
 """
 
-from __future__ import annotations
-
 import logging
 from itertools import count
 from typing import Any, NamedTuple

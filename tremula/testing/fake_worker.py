@@ -6,8 +6,6 @@ as running. A `JobAttempt` then builds the job's context. Its base class calls t
 commits its writes, and `record` stores the outcome in the fake's table of jobs.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final

@@ -10,8 +10,6 @@ then redirects all clients of this process there. The user's code can run in thr
 - Hooks that are passed to `start_worker` run in that process too, in one `client.hook_worker`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

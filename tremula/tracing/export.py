@@ -3,8 +3,6 @@
 A problem with tracing never stops a process: the variables may be meant for its handlers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final

@@ -3,8 +3,6 @@
 Spans wait in a bounded queue for the SDK's own thread, so a slow collector only loses spans.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

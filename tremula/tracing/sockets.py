@@ -5,8 +5,6 @@ The exporter has no option for that, so `install` wraps the function that opens 
 Handlers share the process, and their own requests are passed through.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Walk nested lists and maps without recursion, to check their depth and their sizes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Counters: keys whose value is a decimal integer in ASCII, which is also valid JSON."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

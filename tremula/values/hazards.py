@@ -5,8 +5,6 @@ passes it to the `HazardReporter` of its node or worker, which logs it and tells
 docs/reference/hazards.md lists the kinds.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from contextvars import ContextVar

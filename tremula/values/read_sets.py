@@ -12,8 +12,6 @@ The Raft log gets a digest for short values too (cluster/core/machine/compared_v
 Effects may come from a worker, so these functions accept any shape.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """`tremula-worker MODULE...`: run the `@hook`, `@job` and `@workflow` functions of some modules."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -6,8 +6,6 @@ The pool's *template* is the process that forks those for the user's code, and i
 job names to functions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The worker's HTTP health check. The supervisor's own loop serves it, so a hang shows too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final

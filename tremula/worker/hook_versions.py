@@ -6,8 +6,6 @@ session at a node. On a reload the new version attaches first. Once it gets even
 new version, the old one stays.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace

@@ -8,8 +8,6 @@ Nothing that happens to the hooks stops a worker's jobs, because their module ma
 that are meant for the nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

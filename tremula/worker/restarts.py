@@ -4,8 +4,6 @@ Workers with the same arguments and endpoints find each other's records (`end_pr
 directory. So it may be a successor or a sibling that ends a session.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

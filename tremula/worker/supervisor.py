@@ -9,8 +9,6 @@ SIGHUP loads the code again. The first SIGTERM or Ctrl-C *drains*: running work 
 more is taken. A second one returns the running jobs to their queues.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -16,8 +16,6 @@ An attempt runs until its function ends, or until the first of these sets its `o
 After that, each request raises `Suspended`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -4,8 +4,6 @@ The journal is the cluster's record of a run. `Execution` calls `start` until th
 has an outcome, and then `result`. In a replay the entry already has one, so only `result` runs.
 """
 
-from __future__ import annotations
-
 import sys
 from abc import ABC, abstractmethod
 from math import inf

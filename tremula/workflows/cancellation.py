@@ -12,8 +12,6 @@ through three stages:
 A replay raises it at the recorded entries, because an earlier call would skip their cleanup.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ which counts how many have started. They are submitted in pages, so `start` is c
 `is_registered`, and can continue after a crash. The cluster ends the entry when all have ended.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tremula.effects import Effect

@@ -10,8 +10,6 @@ that follows. A replay has *skipped* a mark unless it makes that call under an e
 arrives at the following entry. It then continues only with `retry_after_cleanup`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ The name only selects among the classes that the code declares, so stored data n
 An attribute that is JSON data stays untyped: the constructor may have converted its argument.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from tremula.runtime.calls.results import limited_json

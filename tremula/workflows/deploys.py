@@ -12,8 +12,6 @@ This module handles five cases:
 - A removed call to a hook is withdrawn, or reported if the hook was first.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import replace

@@ -10,8 +10,6 @@ The dry run ends when the function makes a wanted call, returns, or uses a place
 function.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NoReturn

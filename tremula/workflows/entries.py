@@ -10,8 +10,6 @@ An entry is open in the first two states, and has its outcome in the others:
     CANCELLED   the call raises the cancellation of the run
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from hashlib import sha256

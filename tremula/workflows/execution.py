@@ -13,8 +13,6 @@ only waits are left. A call is *cleanup* if it is made in `except` or `finally`,
 if the function has cancelled its task, as a timeout does.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

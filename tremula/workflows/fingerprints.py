@@ -4,8 +4,6 @@ Equal data must give the same checksum in every process. Objects that are not da
 connection, count only by their class.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence

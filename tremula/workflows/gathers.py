@@ -5,8 +5,6 @@ is *held*, and those calls are *abandoned*: each fails, unless its hook was firs
 are recorded like any other, so a replay releases the `gather` at the same point.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

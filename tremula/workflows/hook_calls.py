@@ -4,8 +4,6 @@ The cluster makes the call and its journal entry together, and ends them togethe
 here are those of `client.call`. Each is also a `StepFailed`, like every recorded failure.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Callable
 from math import inf

@@ -8,8 +8,6 @@ cancelled task cannot await a request, so an interruption passes through these s
     forgotten   the function ended first, and the call was neither a running step nor to a hook
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tremula.limits.events import DELAY_MS_MAX

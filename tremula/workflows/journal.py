@@ -11,8 +11,6 @@ A cluster stores these only from entry version 12 of its Raft log (release 0.5).
 whether it does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from math import ceil

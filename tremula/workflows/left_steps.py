@@ -8,8 +8,6 @@ If that fails too, because the thread is blocked in a call, the attempt reports 
 supervised worker then kills the process.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final, NamedTuple
 

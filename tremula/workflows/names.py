@@ -1,7 +1,5 @@
 """Give each call of a workflow function the name of its journal entry."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

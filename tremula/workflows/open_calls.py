@@ -5,8 +5,6 @@ and the scheduler resumes it by moving it to another. Calls with an outcome are 
 that each replay hands them to the function in the same order.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections import defaultdict

@@ -4,8 +4,6 @@ An orphan was left behind by a failed `gather`, or by the end of the function. I
 the compensation, so its branch is cancelled first.
 """
 
-from __future__ import annotations
-
 from tremula.runtime.tasks.callables import errors_in
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.open_calls import CallStage, OpenCalls

@@ -1,7 +1,5 @@
 """The awaitables that the methods of a run return."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, TypeVar
 

@@ -12,8 +12,6 @@ scheduler asks `is_next` before it hands over an outcome. Entries that stay unre
 calls that a deploy has removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise, takewhile
 from math import inf

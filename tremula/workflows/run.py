@@ -5,8 +5,6 @@ outcome from the run's journal if an earlier attempt has recorded one, and other
 call out. The overloads exist only for type checkers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta

@@ -11,8 +11,6 @@ the function from the start. It ends in one of three ways:
 Before it gives up the job, it waits for the threads of steps that have timed out (`left_steps`).
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Sequence
 from functools import partial

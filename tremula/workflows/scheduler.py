@@ -8,8 +8,6 @@ A running step learns of a cancellation by polling the cluster. A *watch* is a l
 background, whose response only makes the next poll happen sooner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Remember which hooks are too slow for a run to wait for them in its worker's slot."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 

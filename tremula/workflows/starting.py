@@ -8,8 +8,6 @@ input the payload. The three ways to start one differ only in how they take that
     start_child      the arguments of a call, mixed with options (`run.child`)
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Unpack, overload
 

@@ -1,7 +1,5 @@
 """`current_step().output`: the live output of one start of a step."""
 
-from __future__ import annotations
-
 from tremula.runtime.calls import output
 from tremula.runtime.calls.output import Output, Start
 from tremula.workflows.attempt import RunAttempt

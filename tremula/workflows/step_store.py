@@ -5,8 +5,6 @@ two readers here offer just those methods, over the workflow's own connection. A
 async workflow runs in another thread, so it gets a blocking client instead.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

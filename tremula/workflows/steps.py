@@ -11,8 +11,6 @@ happens when the step's transaction has conflicted or is postponed, or when the 
 A sync step first waits for its turn at the processor (runtimes/turns.py). It has not started then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from datetime import UTC, datetime, timedelta

@@ -5,8 +5,6 @@ replay cannot depend on them, and a deploy may add or remove the call. A replay 
 again, and sends only the tags that the run lacks.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """What a program can start as a run or a child, and the queue and job name that this stands for."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from inspect import Parameter
 from types import CodeType

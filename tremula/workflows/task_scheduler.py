@@ -24,8 +24,6 @@ Between two decisions the tasks get a few rounds of the event loop to react. A f
 tasks of its own needs only the last rule, so its other calls do not block.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from math import inf

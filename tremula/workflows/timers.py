@@ -13,8 +13,6 @@ The scheduler calls `add` for each timer that the function sets, and `record_pen
 suspends the run. In a replay, it calls `next_outcome` and `fire`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from math import ceil, inf

@@ -1,7 +1,5 @@
 """The values and exceptions that workflow functions see."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, Self, TypedDict, TypeVar, cast

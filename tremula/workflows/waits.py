@@ -8,8 +8,6 @@ The cluster scans only a bounded part of the log when it registers a wait. If it
 "too_costly", the worker searches the event index itself, and tries again from there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Manage the submitter and worker processes of one job queue, which run in its own Python."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The storage servers of the measured job queues. Each is a single server on a Unix socket."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -4,8 +4,6 @@ Each uses the settings that its documentation recommends for many short jobs, ex
 lose a job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """`cluster backup ...`: create, verify and restore backups."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from cluster.cli.backup import restore

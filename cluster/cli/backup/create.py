@@ -1,7 +1,5 @@
 """`cluster backup create`: download a backup from a running cluster."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

@@ -1,7 +1,5 @@
 """Download a backup from the node that a client is connected to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cluster.core.system.blocking import in_thread

@@ -1,7 +1,5 @@
 """Shared parts of the backup commands: passphrases, errors and progress."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

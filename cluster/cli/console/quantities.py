@@ -1,7 +1,5 @@
 """Parse and format durations, sizes and counts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 

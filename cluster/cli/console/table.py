@@ -4,8 +4,6 @@ Values never wrap, so that they can be copied. A long value shifts the rest of i
 listed in `briefs` are truncated to the available width.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final
 

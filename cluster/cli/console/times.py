@@ -1,7 +1,5 @@
 """Parse and format times in the local time zone."""
 
-from __future__ import annotations
-
 import time
 from datetime import date, datetime, timedelta
 

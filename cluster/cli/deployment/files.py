@@ -3,8 +3,6 @@
 Nothing that exists is overwritten, and a failed run removes what it has created.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

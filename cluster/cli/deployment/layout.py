@@ -3,8 +3,6 @@
 Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 The protocol is a datagram of `NAME=VALUE` lines to a Unix socket; see sd_notify(3).
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, MutableMapping
 from typing import Final

@@ -1,7 +1,5 @@
 """`cluster event ...`: search, export and import the event log."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """`cluster retention ...`: manage retention of the event log, and of finished jobs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

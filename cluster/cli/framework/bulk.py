@@ -1,7 +1,5 @@
 """Write many keys when they need not change together."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ to run, and it has no public way to avoid that. `install` replaces the conversio
 This is the only module that uses Typer's private names, so pyproject.toml pins its minor version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -8,8 +8,6 @@ command's function (see `add_command`), `Lazy` if another module has it, or the 
 if that differs from its summary.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Mapping
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Argument types that validate handler and group names."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

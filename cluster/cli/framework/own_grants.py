@@ -1,7 +1,5 @@
 """Check the caller's grants before an optional request, so that no denial is audited for it."""
 
-from __future__ import annotations
-
 from cluster.core.machine.access.grants import ADMIN, Grant, Need
 from tremula.client import Client
 

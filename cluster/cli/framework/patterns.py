@@ -1,7 +1,5 @@
 """Validate topic patterns, and warn about those that are unlikely to deliver events."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

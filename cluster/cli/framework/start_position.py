@@ -1,7 +1,5 @@
 """Parse the log position at which a reader starts, and the number of events that it reads."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import typer

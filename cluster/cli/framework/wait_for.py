@@ -1,7 +1,5 @@
 """`--wait-for HANDLER`: wait until handlers have processed the event of a write."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any
 

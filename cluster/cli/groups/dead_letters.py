@@ -5,8 +5,6 @@ again. The change of a key is *superseded* if the group has since handled a newe
 key.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """`cluster event replay ...`: deliver a range of the log to a group again."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """Shared parts of the handler commands: attempt rows, and requests to all nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.cli.console.output import Brief, cells_of

@@ -1,7 +1,5 @@
 """`cluster hook capture ...`: control how much of each value the event log stores."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -5,8 +5,6 @@ node, and merges the responses into rows. A row has the *stage* that the event h
 handler, the reason, and the result of each clause of the handler's filter.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

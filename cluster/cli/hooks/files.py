@@ -1,7 +1,5 @@
 """`cluster hook validate | events`: handler commands that need no cluster."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated

@@ -6,8 +6,6 @@
 - `replay` delivers a range of the log again to each consumer group of the handler.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """Describe the pause of a handler or a webhook whose circuit breaker is open."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

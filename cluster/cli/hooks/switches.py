@@ -1,7 +1,5 @@
 """`cluster hook enable | disable | forget | settings`: cluster-wide handler state."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

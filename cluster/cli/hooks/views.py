@@ -1,7 +1,5 @@
 """`cluster hook map | story | activity`: the dashboard's views of an application."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, Any, Final
 

@@ -6,8 +6,6 @@ derived from the CloudEvent's id, source and content, so events that an interrup
 sent are deduplicated if it resumes within MESSAGE_ID_WINDOW_MS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from itertools import groupby

@@ -4,8 +4,6 @@ A secret is the only thing printed to standard output, so that `cluster webhook 
 receiver.secret` works.
 """
 
-from __future__ import annotations
-
 import json
 import tomllib
 from contextlib import suppress

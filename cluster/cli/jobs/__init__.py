@@ -5,8 +5,6 @@ flags: `with_job_options` passes them to the function as `options`, and `_with_f
 A command that changes jobs first resolves the filters to ids, and then changes those in batches.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """`cluster job follow`: print a job's live output until it ends."""
 
-from __future__ import annotations
-
 import json
 
 from cluster.cli.console.outcome import Failure

@@ -1,7 +1,5 @@
 """Say why a command has left jobs as they were, and what continues below dead runs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, Final

@@ -1,7 +1,5 @@
 """`cluster queue ...`: manage job queues."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

@@ -5,8 +5,6 @@ each value whole and on one line. Scripts read that, so it has the waterfall, an
 details that `--waterfall` names, only on request.
 """
 
-from __future__ import annotations
-
 import textwrap
 import time
 from collections.abc import Iterator

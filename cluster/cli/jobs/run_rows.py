@@ -3,8 +3,6 @@
 cluster/gateway/ui/run_rows.js has the same rules.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A time axis that shortens long idle gaps. cluster/gateway/ui/time_axis.js has the same rules."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple

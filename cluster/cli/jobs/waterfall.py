@@ -1,7 +1,5 @@
 """Draw a run as a waterfall of 80 columns."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final

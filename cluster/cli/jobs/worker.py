@@ -5,8 +5,6 @@ standard error is the log of the attempt. A log line that starts with a percenta
 reports progress.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from codecs import getincrementaldecoder

@@ -1,7 +1,5 @@
 """`cluster workflow ...`: the job commands for runs, which can also be named as NAME/ID."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any
 

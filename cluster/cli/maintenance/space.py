@@ -1,7 +1,5 @@
 """`cluster usage` and `cluster defrag`: show and reclaim disk space."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any, Final
 

@@ -3,8 +3,6 @@
 A *slot* is a time at which a schedule is due.
 """
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 from typing import Annotated, Any

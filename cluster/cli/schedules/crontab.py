@@ -5,8 +5,6 @@ each job. A second import of the same file updates its schedules, and removes th
 lines. `hooks/crontabs/` parses the file and plans the changes; this module applies and prints them.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """Validate time zone names, and find the local time zone."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ A secret is the only thing printed to standard output, so that `TOKEN=$(cluster 
 ...)` works.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """`cluster veto ...`: manage rules that can reject writes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated, Any

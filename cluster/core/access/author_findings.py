@@ -1,7 +1,5 @@
 """Findings of `cluster doctor` for stored definitions whose author lost its rights."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache, partial

@@ -8,8 +8,6 @@ A `Need` is one permission that a request requires. A `Quote` names the fields o
 those of them to hide, and a function that returns the needs for seeing them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import cache, lru_cache

@@ -12,8 +12,6 @@ For example, a member of the group `mail` with the pattern `orders.>` needs `gro
 allowed to read that topic too. permissions.py selects the functions for each request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Final

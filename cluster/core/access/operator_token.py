@@ -5,8 +5,6 @@ operators from locking themselves out of a cluster without certificates. The fil
 the directory. An operator may copy one file to all nodes of a cluster, as `cluster dev` does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final

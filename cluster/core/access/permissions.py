@@ -12,8 +12,6 @@ group's dead letters. The column `handles` names a third, for reading the events
 member reports on. Arguments are not validated yet, so one of a wrong shape raises Malformed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import cache
 from itertools import chain

@@ -7,8 +7,6 @@ If the column has the name in brackets, the result is a list, and the function g
 function computes the permissions (*needs*) for seeing the data, and asks `request.allows`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final

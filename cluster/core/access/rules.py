@@ -5,8 +5,6 @@ cannot import features, so each feature's plugin supplies an `AccessRules`, with
 compute the needs of its requests and redact their results. `feature_rules` merges them.
 """
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache

@@ -10,8 +10,6 @@ Each permission rule (permissions.py) that reads changeable state has a row here
 tests/cluster/core/machine/access/test_preconditions.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import cache
 from typing import Any, Final

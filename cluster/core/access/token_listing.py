@@ -1,7 +1,5 @@
 """Describe tokens and certificate entries, without any secret or hash."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import apsw

@@ -9,8 +9,6 @@ looks up the owner's grants in the replicated state. Only system events that *qu
 such as a key or an error, can be redacted. Any other event is visible whole or not at all.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 
 import apsw

@@ -1,7 +1,5 @@
 """JSON Schemas of the types of the request table, and their short form for people."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Hashable, Mapping
 from typing import Any, Final, TypeVar

@@ -5,8 +5,6 @@ map. The feature that owns a map checks its content, because it must check the s
 comes from a configuration file or from the log. `Check.FIELDS` and `Check.NOTHING` override this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from functools import cache, partial, reduce
 from operator import or_

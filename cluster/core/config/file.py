@@ -10,8 +10,6 @@ between sections. A problem names its key by a `Path`, a tuple such as `("raft",
 `_KeySources` turns that into a file and a line, or a variable. `FilePath` is a path on disk.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace

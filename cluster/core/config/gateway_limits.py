@@ -4,8 +4,6 @@ They keep one caller from using up shared resources; a caller that hits one is a
 caller is a token that the nodes have accepted, or otherwise an IP address.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hooks.limits import limit

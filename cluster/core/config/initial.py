@@ -1,7 +1,5 @@
 """The `[initial]` section: replicated settings that a cluster has before it serves any client."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ They protect the node from its clients. A client that hits one is slowed down (t
 reading from it for a while) or gets a named error. Nothing is dropped.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hooks.limits import limit

@@ -1,7 +1,5 @@
 """Report a resource that this machine cannot provide with the configuration key that names it."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Iterator

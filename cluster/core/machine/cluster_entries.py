@@ -1,7 +1,5 @@
 """Validate the entries that the cluster itself writes: a new leader, and a change of members."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.machine.operations import is_text

@@ -9,8 +9,6 @@ nested in another request, as the column `nests` of the request table says. Part
 are left for apply to reject. Arguments are copied, because their sender may use them again.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Any, Final
 

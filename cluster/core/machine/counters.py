@@ -1,7 +1,5 @@
 """The operation `increment`: a put whose value is computed from the stored one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.machine import kv, kv_table

@@ -1,7 +1,5 @@
 """Edit a dead letter. Its new content is validated like that of a published event."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.machine.apply_context import ApplyContext

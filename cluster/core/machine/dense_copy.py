@@ -5,8 +5,6 @@ before the first one. So the copy gets its first page here, and SQLite then tran
 index in order, as it does for a vacuum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

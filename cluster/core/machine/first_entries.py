@@ -10,8 +10,6 @@ argument that version 1 did not accept with None, so that the current function r
 numbers are how many arguments or items version 1 allowed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, Protocol, Self, TypeVar
 

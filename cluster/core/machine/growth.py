@@ -4,8 +4,6 @@ Nearly full disks refuse a request that adds anything, and quotas count the byte
 so the estimate is part of the entry format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

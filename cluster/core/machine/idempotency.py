@@ -19,8 +19,6 @@ The node that proposes an operation computes its `OperationKey`
 (cluster/core/server/idempotency.py).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

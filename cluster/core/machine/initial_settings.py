@@ -6,8 +6,6 @@ change a cluster that was upgraded or restored (docs/adr/0045).
 Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

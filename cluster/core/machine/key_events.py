@@ -11,8 +11,6 @@ value to the new one. But while a retry of the key is *offered* to the hook, the
 commit, so the change is emitted as usual.
 """
 
-from __future__ import annotations
-
 from cluster.core.machine.access import quota_table
 from cluster.core.machine.access.quota_table import Account
 from cluster.core.machine.apply_context import ApplyContext

@@ -15,8 +15,6 @@ While the key history is on, each change is also recorded there (key_history/his
 *fed* if a hook on keys follows its prefix, and its changes then go to key_events.py too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

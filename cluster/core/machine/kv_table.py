@@ -4,8 +4,6 @@ The row of an expired key stays until an operation deletes it. A read that takes
 (from `kv.over_ms`) skips such rows.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import apsw

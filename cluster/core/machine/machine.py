@@ -15,8 +15,6 @@ events, by which nodes compare their states.
 This code must not read a clock, use randomness, or depend on anything but the entry and the state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b

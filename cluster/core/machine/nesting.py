@@ -17,8 +17,6 @@ operation. `applied` takes the arguments and the result, and returns the argumen
 operations that did not run. `is_atomic` says that a savepoint can undo the whole request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 Apply would only call them malformed, and its messages for older entries cannot change.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from pubsub.group_state.effect_unit import operations_of, replace_operations

@@ -5,8 +5,6 @@ event has neither headers nor options, so many of them can be validated and emit
 function named `..._problem` validates arguments, and returns a Rejection or None.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final

@@ -10,8 +10,6 @@ rejected with CONFLICT, and the code runs again. A read is `[key, expected]`, wh
 - a list: the `Range` that starts at the key, with its size and a digest of its content.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Names never change. An operation that a later release adds states the entry vers
 it, so that nodes of two releases never return different results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import Any, Final, NamedTuple

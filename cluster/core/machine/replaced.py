@@ -5,8 +5,6 @@ its pages. Callers use this estimate to refuse or split a request that would sta
 first argument of a put, a delete or an increment is its key, and a compare is `[key, field, ...]`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The request-reply operations: publish an event that expects a reply, and reply to it."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.machine.apply_context import ApplyContext

@@ -1,7 +1,5 @@
 """The results of applying an entry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

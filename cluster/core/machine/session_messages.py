@@ -6,8 +6,6 @@ an erasure gets. But a release may reword a message, and nodes of two releases w
 on which requests are too old. So the messages are in a table of their own, which no decision reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The operations that open, close and expire client sessions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.machine.apply_context import ApplyContext

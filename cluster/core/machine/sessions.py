@@ -16,8 +16,6 @@ seen. Results are read back only for an actual retry.
 This module does not know what an operation does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

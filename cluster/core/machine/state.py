@@ -9,8 +9,6 @@ write-ahead file.
 This module does not interpret rows; the state machine does.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

@@ -23,8 +23,6 @@ A row is `[key, value, create_revision, mod_revision, version, expires_ms]`, fol
 if the key has one. Features add items and fields to compare (plugins.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from operator import eq, ge, gt, itemgetter, le, lt, ne

@@ -15,8 +15,6 @@ A *frame* is one page in the write-ahead file. There are two checks:
   directly from the database file, and fails if a query returns an older value.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from contextlib import closing, suppress

@@ -3,8 +3,6 @@
 An entry is applied without yielding, so the leader puts at most one of them into each.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

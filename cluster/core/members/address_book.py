@@ -7,8 +7,6 @@ actually listens there.
 Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from typing import Any

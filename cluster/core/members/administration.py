@@ -4,8 +4,6 @@ Only the leader can perform them. Any other node forwards the request over its p
 relays the response. If the session breaks first, the outcome is unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal

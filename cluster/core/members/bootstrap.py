@@ -11,8 +11,6 @@ can therefore never start a second cluster.
 Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ it is in the same network as the nodes.
 Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cluster.core.raft.membership import Member

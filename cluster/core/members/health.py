@@ -3,8 +3,6 @@
 Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Any
 

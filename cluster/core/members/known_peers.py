@@ -7,8 +7,6 @@ has a session now, or one that was just refused because its uid differs from the
 Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TypeVar
 

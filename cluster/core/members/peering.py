@@ -13,8 +13,6 @@ The node first waits in `find_cluster`, unless it already has a cluster. From th
 Raft or to a registered handler. New addresses of peers are stored, dialled and passed on.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import ssl

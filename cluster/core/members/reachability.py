@@ -4,8 +4,6 @@ Not every lost connection is reported: a restarting node or a brief link failure
 operator could react. Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 

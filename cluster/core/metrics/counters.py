@@ -4,8 +4,6 @@ The first occurrence is reported at once. Later ones are counted until the minut
 module is pure.
 """
 
-from __future__ import annotations
-
 from typing import Final, Generic, NamedTuple, TypeVar
 
 S = TypeVar("S")  # the subject

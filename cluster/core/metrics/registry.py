@@ -6,8 +6,6 @@ lambda: {(): engine.term})`. Labels are bounded by the configuration (peers, han
 the code (operations, reasons). A key or a topic is never a label.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import cache

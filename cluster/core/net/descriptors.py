@@ -4,8 +4,6 @@ The kernel gives each new file the lowest free number. A client connection that 
 highest numbers is closed, so that those stay available to the node.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ The limits are a number of connections and the available file descriptors
 (`cluster.core.net.descriptors`). Rejected connections get the reason, a few at a time.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Awaitable, Callable

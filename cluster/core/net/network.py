@@ -8,8 +8,6 @@ connections, and unsent bytes per session.
 This layer does not interpret the bytes and never retries.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Awaitable, Callable

@@ -10,8 +10,6 @@ sleeps. When bytes arrive, the poller calls `feed` directly, with that task set 
 one.
 """
 
-from __future__ import annotations
-
 import select
 from collections.abc import Callable
 from time import monotonic

@@ -1,7 +1,5 @@
 """The request that shows which certificates are in use on a node."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.node.node import Node

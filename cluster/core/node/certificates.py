@@ -4,8 +4,6 @@ TLS verifies a certificate only in the handshake. It may be revoked later, or it
 from the bundle. On the client port, revocations are part of a client's rights (admission.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

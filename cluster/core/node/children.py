@@ -5,8 +5,6 @@ A node raises its own limit. A program written for the usual limit may close eve
 it, or use `select`, which handles only about a thousand.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Mapping, Sequence

@@ -1,8 +1,6 @@
 """The cluster's clocks on the leader: timestamps, corrections of the wall clock, and findings for
 `cluster doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Connect a node's comparisons of stored data to its peers, its checks and its metrics."""
 
-from __future__ import annotations
-
 from random import Random
 
 import trio

@@ -9,8 +9,6 @@ a leader has confirmed its log (cluster/core/raft/copies.py). It keeps the old s
 that it is still a copy after a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cluster.core.config import NodeConfig

@@ -4,8 +4,6 @@ The node never waits for the gateway, and keeps running whatever happens to it. 
 silent for too long is considered hung and is killed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

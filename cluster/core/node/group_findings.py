@@ -1,8 +1,6 @@
 """`cluster doctor` findings for consumer groups, including those of handlers: stalled groups, and
 groups that hold back retention. Only the leader reports them, to avoid duplicates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import Any

@@ -1,7 +1,5 @@
 """Propose the `[initial]` settings to a new cluster, before this node opens its client port."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -1,7 +1,5 @@
 """The checks of `cluster doctor` that scan the state, which only the leader runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

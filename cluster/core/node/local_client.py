@@ -6,8 +6,6 @@ applies once. `propose` makes one attempt without a session, for operations that
 again for as long as the state requires them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random

@@ -5,8 +5,6 @@ engine, plugins (plugin.py), then the hook service and the client port. `Node` i
 `ServedNode`, and is the first argument of the functions of administrative requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from functools import partial

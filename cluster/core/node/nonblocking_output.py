@@ -5,8 +5,6 @@ the disk of a log file may be full. Output that cannot be written is buffered, u
 retried. Beyond the limit it is dropped and counted.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import os

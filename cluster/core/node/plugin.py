@@ -3,8 +3,6 @@
 Each layer of the core reads its own fields, through `load_plugins`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 

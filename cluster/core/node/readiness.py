@@ -7,8 +7,6 @@ time to connect. It also waits until its handlers are registered, because a new 
 events before that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

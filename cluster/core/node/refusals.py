@@ -1,7 +1,5 @@
 """Log that a port has reached a limit on connections, and report it to `cluster doctor`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ the next start, `run` broadcasts reports of the damage until a snapshot has arri
 and removes the mark. The leader's side is in repair_scheduler.py.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress

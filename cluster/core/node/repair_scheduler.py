@@ -7,8 +7,6 @@ without it. Enough intact voters must also be there to *confirm* the snapshot, b
 their own states.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final, NamedTuple
 

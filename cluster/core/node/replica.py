@@ -6,8 +6,6 @@ of changes through the `on_` lists of callbacks, which run in each step of the e
 All methods are synchronous, and are called from the trio thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from operator import call

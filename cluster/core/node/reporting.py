@@ -9,8 +9,6 @@ The same task proposes the *capture rules* of the node's configuration if the cl
 These say how much of each value the event log keeps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -1,8 +1,6 @@
 """Graceful shutdown of a node. What other nodes wait for comes first, because the process manager
 may soon kill this one."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ for every quorum. It applies nothing, and therefore cannot compact its log. It c
 because it may have entries that the only other running voter lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple, NoReturn

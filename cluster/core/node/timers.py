@@ -8,8 +8,6 @@ and sleeps until the next due time or until new entries may have set an earlier 
 clock follows real time, and the *elapsed* clock stands still while there is no leader.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from math import inf

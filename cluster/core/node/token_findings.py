@@ -4,8 +4,6 @@ Only the leader reports them, so that each appears once. Each node with TLS also
 role of certificates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -13,8 +13,6 @@ If fewer than half of the missing operations arrive, the next entries skip the d
 exponential backoff. Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 MIN_DELAY_S, MAX_DELAY_S = 0.001, 0.004

@@ -25,8 +25,6 @@ once, and then `stamp` for each entry. Other clocks are stored as differences fr
 this machine's monotonic clock including suspend, so that they advance without being updated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compress the chunks of a snapshot (ADR 0090). Pure code."""
 
-from __future__ import annotations
-
 from compression import zstd
 from typing import Final
 

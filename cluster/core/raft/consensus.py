@@ -11,8 +11,6 @@ A node is a *copy* if its data directory was copied. It may have forgotten votes
 counts toward no majority until a leader has confirmed it (copies.py).
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, NamedTuple
 

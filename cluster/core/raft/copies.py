@@ -11,8 +11,6 @@ The copy may have forgotten entries, terms and votes, so no majority may depend 
 Until then it takes part only in unanimous elections, which `consensus.py` runs. Pure code.
 """
 
-from __future__ import annotations
-
 from cluster.core.raft.messages import Message
 
 

@@ -9,8 +9,6 @@ In each step, driver.py calls `receive` for each message, `tick` if a timer is d
 while the data directory is a copy that no leader has confirmed yet (copies.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

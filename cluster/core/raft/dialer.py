@@ -6,8 +6,6 @@ until the member responds there. While it does not, the host is notified so that
 configuration.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from random import Random

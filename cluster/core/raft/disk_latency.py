@@ -1,7 +1,5 @@
 """Decide from the recent commits of the Raft log whether the disk is slow (ADR 0087). Pure code."""
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from statistics import median_low

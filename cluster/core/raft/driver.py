@@ -8,8 +8,6 @@ On a slow disk a thread writes the commit, and steps continue. The messages that
 held until a later step finishes it (ADR 0087).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from math import inf

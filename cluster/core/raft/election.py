@@ -5,8 +5,6 @@ copy of the library's module, so that a program that uses PySyncObj itself is no
 library's sockets, threads, timers, files and pickle are never used.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 import zlib

@@ -9,8 +9,6 @@ Nothing here may block or take longer than a heartbeat. Other code in the same t
 messages, proposals and reads synchronously and gets callbacks, so no request needs its own task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import repeat

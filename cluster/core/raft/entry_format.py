@@ -1,7 +1,5 @@
 """The header that a leader gives each entry: its version and the two clocks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -12,8 +12,6 @@ replication, so that outdated rejections are ignored. A *read round* is a number
 majority has echoed the number, the reads that waited for it are linearizable.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from math import inf
 from operator import attrgetter

@@ -5,8 +5,6 @@ it may leave the node earlier (Raft §5.1, Fig. 2, "persistent state"). The whol
 memory, bounded by compaction. sqlite_log.py stores it on disk.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Decide whether a leader may append a change of the members (thesis §4). Pure code."""
 
-from __future__ import annotations
-
 from cluster.core.raft.leader import Replicator
 from cluster.core.raft.membership import CHANGES_SINCE, Change, is_member_text
 from tremula.errors import NotLeader, Rejected

@@ -5,8 +5,6 @@ in the newest membership entry, committed or not. Only one server changes at a t
 starts as a learner, which receives entries but does not vote or count towards a quorum.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple

@@ -14,8 +14,6 @@ The message `room` reports a nearly full disk, `release` a node's entry version,
 the addresses of nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

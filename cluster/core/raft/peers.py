@@ -5,8 +5,6 @@ node without a cluster is either bootstrapping one or waiting to be added (see d
 code, no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from cluster.core.raft.membership import Membership, is_member_text

@@ -6,8 +6,6 @@ and the follower responds to its callers once it has applied that entry itself. 
 never left the queue fails definitely; any other fails with an unknown outcome.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -5,8 +5,6 @@ read arrived, and the local state has applied the commit index of that moment. A
 share a round. The leader confirms its own reads and those of its followers.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

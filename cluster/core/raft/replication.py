@@ -6,8 +6,6 @@ is rewound at most once, and a success never lowers `next`. Peer sessions are FI
 of losing messages, so a flight ends with its session.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 WINDOW_BYTES = 4 << 20

@@ -4,8 +4,6 @@ Heartbeats share the connection with the chunks, and wait behind those that the 
 carried yet. So the window follows the measured rate of the link, and allows only a short queue.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Final, NamedTuple

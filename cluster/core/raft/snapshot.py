@@ -10,8 +10,6 @@ that it acknowledged to an earlier leader may be their only second copy (Fig. 13
 Only a node that repairs its state installs such a snapshot (cluster/core/node/repair.py).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import Protocol

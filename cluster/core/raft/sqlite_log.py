@@ -5,8 +5,6 @@ tail is detected on open. The term, the vote and the base index have a checksum 
 detects transactions that SQLite dropped from the end.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

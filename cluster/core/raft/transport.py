@@ -11,8 +11,6 @@ Sends happen immediately, in the caller's task. A connection that does not speak
 closed and counted.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from random import Random

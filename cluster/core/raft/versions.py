@@ -9,8 +9,6 @@ the version back announces the held one, and separately the newest that it suppo
 of a version is applied, every later leader may write that version immediately.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

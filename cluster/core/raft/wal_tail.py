@@ -19,8 +19,6 @@ if one with the current salts follows the end of a transaction. Most of `_Wal` s
 that end even if the field that marks it is damaged or torn.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path

@@ -4,8 +4,6 @@
 next to it one directory for each holder, with its own copy of the CA bundle.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The certificates of a cluster are usually issued together and so expire together
 therefore warns well before its own expires.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterator
 from dataclasses import replace

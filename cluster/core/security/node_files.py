@@ -7,8 +7,6 @@ The self-check has two levels: whether clients would accept the files, and the s
 whether peers would too.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from functools import partial

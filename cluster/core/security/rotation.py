@@ -5,8 +5,6 @@
 Nodes must have loaded the files of one step before the next, which `node_problem` checks.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime

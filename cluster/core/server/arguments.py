@@ -1,7 +1,5 @@
 """Validate the arguments of a request against its row, before anything is started."""
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Any, Final
 

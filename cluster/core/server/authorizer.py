@@ -9,8 +9,6 @@ four items are the request's *trace*.
 For a read, `redacted` removes from the result what the caller may not see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

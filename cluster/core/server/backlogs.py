@@ -10,8 +10,6 @@ Metrics, `cluster doctor` and descriptions of groups get a counting function fro
 which calls `_count` once for each group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -8,8 +8,6 @@ once may also be *held*: its arguments are kept, so that its result can be autho
 under the rights that the caller has by then.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any, Final, Protocol
 

@@ -14,8 +14,6 @@ too many pending requests. It does not know what a request means and decides not
 - Any other request goes to the `RequestDispatcher`.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

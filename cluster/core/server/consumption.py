@@ -15,8 +15,6 @@ The client grants one *credit* for each event that it can take. A *bookmark* tel
 log has been read.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

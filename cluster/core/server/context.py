@@ -1,7 +1,5 @@
 """The first argument of the functions that serve read requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -12,8 +12,6 @@ A *unit* holds the operations that a handler returned for one event. The argumen
 yet, so parts of a wrong shape count as nothing.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import apsw

@@ -1,7 +1,5 @@
 """Counters of the client port, which the node exports as metrics."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tremula.errors import LimitExceeded, Overloaded, TremulaError

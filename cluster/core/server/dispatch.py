@@ -7,8 +7,6 @@ function runs: at once, as a scheduled read, as a stream, or in a task of its ow
 request whose task submits operations to the log, such as creating a token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import cache, partial

@@ -5,8 +5,6 @@ index makes them slower, but does not change their results. The limits of pubsub
 one response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar

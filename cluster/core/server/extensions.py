@@ -1,7 +1,5 @@
 """The types with which features extend the client port. `Server` has the lists that hold them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from typing import Any, TypeVar, cast
 

@@ -3,8 +3,6 @@
 Otherwise a client that retried the request would stop one node after the other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

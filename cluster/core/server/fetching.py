@@ -18,8 +18,6 @@ A group with no unfinished events becomes *idle*. Nothing is estimated for it un
 wakes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

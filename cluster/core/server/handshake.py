@@ -5,8 +5,6 @@ its rights, and responds with this node's limits and capabilities. A bad greetin
 counted as `stranger_REASON`.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any, Final

@@ -4,8 +4,6 @@ From here on it is an ordinary mutation, whose key travels with its request numb
 veto rules and quotas need not know about keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any, Final

@@ -8,8 +8,6 @@ A group's *floors* are its stored positions in the log, and retention may wait f
 operation regularly advances those of all idle readers (pubsub/consumer_groups/idle_floors.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Remove the lease from key rows, for clients of release 0.2, which require exactly six items."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tremula.requests import REQUESTS

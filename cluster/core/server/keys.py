@@ -4,8 +4,6 @@ The docstrings show each request as it is sent. `level` (linearizable or local) 
 these functions are called.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import apsw

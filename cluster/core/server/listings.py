@@ -1,7 +1,5 @@
 """Requests that list topics, delayed events, dead letters, replays, rules and tokens."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import apsw

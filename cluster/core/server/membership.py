@@ -3,8 +3,6 @@
 A change returns once it is complete, and is audited.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

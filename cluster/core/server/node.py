@@ -4,8 +4,6 @@ All calls are made from the node's trio thread. A `done` callback is called exac
 immediately or later by the engine, with a result, a `Rejection` or a `TremulaError`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -10,8 +10,6 @@ result comes back through the callback `done`, which is wrapped for redaction, t
 splitting. A *series* is several requests of one kind that are logged as one operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final

@@ -3,8 +3,6 @@
 An order belongs to one revision and so never changes. Losing one costs only time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Final
 

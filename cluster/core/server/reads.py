@@ -9,8 +9,6 @@ A client is *slow* while too many of its responses are unsent. Its reads are *pa
 received them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress

@@ -7,8 +7,6 @@ Waiters cost nothing while unrelated entries are applied: one index lookup finds
 and a heap finds the requests that have expired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any, Final

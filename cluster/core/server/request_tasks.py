@@ -1,8 +1,6 @@
 """Bound the requests that run in a task: each uses its client's share of the threads, and a read
 ends when no caller waits for it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 from weakref import WeakValueDictionary

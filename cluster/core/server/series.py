@@ -5,8 +5,6 @@ requests of a series have the same name and session, and consecutive ids and seq
 module is on the hot path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

@@ -9,8 +9,6 @@ checkpoint forever, and lose the outcomes of a settle. Each event stays atomic w
 the request as a whole is not. The parts belong to no session: these operations are safe to repeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pkgutil import resolve_name
 from typing import Any

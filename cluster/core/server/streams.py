@@ -14,8 +14,6 @@ its `pump` is called to send events. When it has no more, `can_idle` decides whe
 idle. A matching event or new credits lead to `resume`, which skips the events that did not match.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The first response of a subscription confirms it. streams.py serves it from then on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

@@ -4,8 +4,6 @@ Any other stream ends with its connection when the client's rights change or exp
 its ticket before each delivery, and ends alone (docs/adr/0036-stream-tickets.md).
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any, Final
 

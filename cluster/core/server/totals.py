@@ -1,7 +1,5 @@
 """Sums over all consumer groups and queues, so that a chart need not list them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

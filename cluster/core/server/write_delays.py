@@ -14,8 +14,6 @@ For a client's write, the proposer asks `must_wait` and then calls `delay`, whic
 when the reservation ends or its own time is running out. The node's own operations call `wait`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf

@@ -12,8 +12,6 @@ order as results free the window, and refuses those that are overdue. A small *r
 window lets small writes pass if they are urgent, or if their client has few requests pending.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, deque
 from collections.abc import Callable, Iterator

@@ -8,8 +8,6 @@ target, as TCP's delay-based congestion control does. The window shrinks if the 
 than the target, and grows if it was faster while other writes were waiting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

@@ -6,8 +6,6 @@ of a backup. It counts only the time in which the checkpoints made no progress, 
 was open throughout.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

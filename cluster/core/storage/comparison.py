@@ -14,8 +14,6 @@ snapshot or a backup. A node whose hash differs from that of a quorum is *outvot
 state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field

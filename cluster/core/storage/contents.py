@@ -9,8 +9,6 @@ So it covers no page numbers and no implicit rowids. SQLite joins the values of 
 thread seldom takes the GIL from the event loop.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache

@@ -5,8 +5,6 @@ repeated. The leader uses the reports to schedule repairs. A damaged leader uses
 successor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -18,8 +18,6 @@ the old one when all nodes lose their data at once. With a *corrupt* file the no
 instead.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

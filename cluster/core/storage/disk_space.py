@@ -9,8 +9,6 @@ it continues without the others: one small disk stops only its own node.
 Free pages inside `state.db` count as free space, because retention and deletes free those first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from pathlib import Path

@@ -8,8 +8,6 @@ node sends its peers at regular log indexes.
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple

@@ -10,8 +10,6 @@ Cutting only moves the start of the log; a *sweep* deletes the rows before it. T
 to rewrite its file as well, so that erased values do not remain in free space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from math import inf

@@ -20,8 +20,6 @@ The index must never delay a Raft step, and no result may depend on it.
 new events or merges some parts. A query in another thread takes its own view with `open_view`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable

@@ -4,8 +4,6 @@ The file system frees a deleted file when its last descriptor is closed, which t
 per few gigabytes.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

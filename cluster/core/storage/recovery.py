@@ -8,8 +8,6 @@ The identity is written last. If a command is interrupted before that, the node 
 the command can be run again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import Final, NamedTuple

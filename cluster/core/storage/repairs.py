@@ -5,8 +5,6 @@ repairs.json      the most recent repairs
 state.db.damaged  the state before the last repair, if there was space for it
 """
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

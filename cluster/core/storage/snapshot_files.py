@@ -1,7 +1,5 @@
 """The file of a snapshot, as its sender reads it and as its receiver writes it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import weakref

@@ -5,8 +5,6 @@ a change of owner keeps the inode. A copy has another, even if it is written ove
 after a later start. A snapshot of the whole file system is not detected.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

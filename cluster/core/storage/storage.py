@@ -18,8 +18,6 @@ it from running while an installed snapshot replaces the file.
 This module only moves whole states, and does not decide what is replicated.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence

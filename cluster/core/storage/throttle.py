@@ -8,8 +8,6 @@ The thread sleeps instead of running at a low priority: it could lose the CPU wh
 GIL, and the event loop would wait for it.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

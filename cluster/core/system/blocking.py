@@ -3,8 +3,6 @@
 Production uses a worker thread. The simulator runs the work on the loop itself, in virtual time.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Final, Protocol, TypeVar, TypeVarTuple, Unpack

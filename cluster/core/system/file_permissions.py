@@ -1,7 +1,5 @@
 """The findings of `cluster doctor` for secret files that other users can access."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat

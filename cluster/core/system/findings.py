@@ -4,8 +4,6 @@ A component that can detect problems adds a check to `Node.checks`. Checks run o
 loop, so they may only inspect existing state. One that scans is async, and does so in a thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """The pages of the manual, which the wheel contains so that advice can refer to them offline."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from typing import Final

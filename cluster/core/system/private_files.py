@@ -4,8 +4,6 @@ The mode is set when a file is created, so there is no moment at which another u
 The umask stays as it is, because handlers inherit it. Existing files keep their mode.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

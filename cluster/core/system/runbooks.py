@@ -4,8 +4,6 @@ The command and the gateway add it to a finding, because released clients reject
 with an additional field. That also covers the findings of older nodes.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Final
 

@@ -6,8 +6,6 @@ terminals, so that it does not matter who prints: a command, `logging`, the argu
 traceback. Pipes and files get every byte unchanged.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

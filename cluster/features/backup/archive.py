@@ -8,8 +8,6 @@
 Writing and reading take one pass and constant memory, so both work on pipes. All functions block.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Write a private file that appears complete or not at all."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -8,8 +8,6 @@ chunks. The `Throttle` pauses between steps to spare a busy node. A second task 
 it is no longer wanted, or if disk space runs short.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress

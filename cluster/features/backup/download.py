@@ -4,8 +4,6 @@ A download belongs to its connection, and ends with it. The client requests one 
 and the node works a few chunks ahead.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Backups on a node: their task, status, metrics and check."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.metrics.registry import Sampled

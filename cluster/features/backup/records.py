@@ -1,7 +1,5 @@
 """A node's record of its backups. The times are stored in `raft.db`, and are not replicated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ A node touches only the files that it named for its present cluster: nodes can s
 and a new cluster never deletes the backups of the one that it replaces.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path

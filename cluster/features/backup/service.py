@@ -1,7 +1,5 @@
 """The backups of one node: its clients' downloads, its schedule, and the reports on both."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -13,8 +13,6 @@ was requested. CARRIERS are the events of calls and timers, which wrap another e
 is the event in which a veto rule publishes a write for a subscriber to approve.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, Final

@@ -9,8 +9,6 @@ scan.py calls an `erase_` function for each row, which returns how many bytes it
 job's id is the revision of its submission.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

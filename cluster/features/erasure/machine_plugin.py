@@ -1,7 +1,5 @@
 """The state machine plugin for erasure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.machine.apply_context import ApplyContext

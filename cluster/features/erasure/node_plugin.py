@@ -1,7 +1,5 @@
 """Erasure on a node: the timer of its steps, and the purge of the data directory."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.node.node import Node, Stage

@@ -9,8 +9,6 @@ An *erasure* removes the old values of a key, or the payload of an event, from t
   `record_purge`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -9,8 +9,6 @@ The report is the only record of a purge. So a node that crashes before it, was 
 data directory purges when it sees that its report is missing.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass

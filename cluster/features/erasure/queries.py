@@ -4,8 +4,6 @@ An erasure removes a value from the cluster in two phases. It is `scanning` whil
 from the replicated state, and `purging` until every member has rewritten its own files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

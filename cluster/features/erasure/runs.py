@@ -8,8 +8,6 @@ scan.py calls these functions for each row, from entry version 12 on. The `Trace
 erasure's target, and marks what was derived from it. journals.py erases results, errors and events.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

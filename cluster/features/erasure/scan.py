@@ -13,8 +13,6 @@ two rounds lets handlers and consumers report the attempts that still had the va
 Pure code. A new table that copies or quotes events needs a place in `_PLACES`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise

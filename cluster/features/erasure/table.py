@@ -4,8 +4,6 @@ An erasure removes a value in two phases. A scan first removes all copies from t
 and sets `done_index`. Each member then *purges* the deleted bytes from its files, and reports that.
 """
 
-from __future__ import annotations
-
 from dataclasses import astuple, dataclass
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ While there is one, nodes refuse the same writes as on full disks. The alarm of 
 really full is not stored: see cluster/core/storage/disk_space.py.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.machine.apply_context import ApplyContext

@@ -12,8 +12,6 @@ A *part* is a compare or an item. `problem` validates a transaction during apply
 quotas and veto rules inspect it earlier, through `parts`. An empty `end` means the single key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import eq, gt, lt, ne
 from typing import Any, Final

@@ -5,8 +5,6 @@ looks like any other. So a table records each *run*: the writes of a key from th
 value to the last one that kept it. An erasure of one of them covers the run. Pure code.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

@@ -1,7 +1,5 @@
 """Serve `etcd.leases`. The result of `lease.renew` has no TTLs, but etcd's clients need them."""
 
-from __future__ import annotations
-
 from cluster.core.server.context import ReadContext
 from cluster.features.etcd.watches import bounds_of
 from cluster.features.leases import table

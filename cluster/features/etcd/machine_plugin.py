@@ -1,7 +1,5 @@
 """The size and the cost of etcd's operations, for quotas and for the leader's batching."""
 
-from __future__ import annotations
-
 from itertools import starmap
 from typing import Any, Final
 

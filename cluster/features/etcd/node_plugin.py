@@ -1,7 +1,5 @@
 """etcd's API on a node: its permissions, its watches, and the process of its port."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -9,8 +9,6 @@ Compacting only raises the floor. The leader's timer then proposes `trim`, which
 below it in slices. The *header* that operations return is `[head, Raft term]`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import apsw

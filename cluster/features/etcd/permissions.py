@@ -4,8 +4,6 @@ A `Need` is one permission that a request requires. etcd's keys are bytes, where
 prefixes of text, so each range is first widened to text. items.py describes a transaction's parts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -10,8 +10,6 @@ sorting again for each page, the sorted list of row ids (the *order*) is cached 
 `bounds` has the oldest (`floor`) and the newest (`head`) revision at which keys can be read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from functools import partial
 from typing import Any, Final

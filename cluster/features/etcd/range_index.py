@@ -5,8 +5,6 @@ the keys into *segments*. All keys of a segment lie in the same ranges, so `find
 for each segment.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Hashable, Iterable
 from typing import Final, Generic, TypeVar

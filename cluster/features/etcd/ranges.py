@@ -8,8 +8,6 @@ its *order*: a packed list of row ids and revisions. `read_ordered` then loads o
 rows. `shared` translates a stored revision into the one that etcd's clients see.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import blake2b
 from struct import Struct

@@ -3,8 +3,6 @@
 It is a gateway of its own, so that lease renewals never wait behind the dashboard.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import trio

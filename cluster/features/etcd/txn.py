@@ -8,8 +8,6 @@ it scans, returns and deletes, and is rejected if it exceeds that. Each operatio
 with the newest revision of the keys (`head`), as etcd's response header does.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import Any, Final, cast

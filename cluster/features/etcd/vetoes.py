@@ -9,8 +9,6 @@ A part is `["put", key, value, lease, prev_kv]`, where a nil value or lease keep
 `["delete", key, end, prev_kv]`, where an empty end means one key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 

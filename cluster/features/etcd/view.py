@@ -3,8 +3,6 @@
 That process has no credentials of its own, so it could not request the status like a client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from hashlib import sha256

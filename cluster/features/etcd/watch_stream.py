@@ -8,8 +8,6 @@ Credits are bytes, so a client that does not read costs one window however many 
 docs/reference/protocol-etcd.md describes the messages.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from typing import Final

@@ -8,8 +8,6 @@ ranges, and wakes the watches that it finds. watch_stream.py then calls `Watch.r
 history's `head` is its newest revision, and it is complete from `intact_from` on.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Hashable, Iterator

@@ -14,8 +14,6 @@ of this cluster, and `copied` is the last key of an unfinished copy. `revision` 
 position's own key in the target, or 0 before the first write.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress

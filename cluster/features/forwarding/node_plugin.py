@@ -1,7 +1,5 @@
 """Forwarding on a node: the handler type `forward`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.node.plugin import NodePlugin

@@ -10,8 +10,6 @@ of a forwarded event only marks it as forwarded, unless the event has no room fo
 This module is pure and does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ A *step* (plan.py) is one transaction there. It also updates the key that stores
 finds a step too large, the remaining items are planned again in steps of half that size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -4,8 +4,6 @@ An attempt that is `done` has only run without a fault. Its call may have been d
 have expired before the attempt could commit.
 """
 
-from __future__ import annotations
-
 import json
 from codecs import getincrementaldecoder
 from typing import Any

@@ -6,8 +6,6 @@ response briefly, in case the outcome `[call_id, status, payload, content_type]`
 not, the client polls with `call.wait`.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count

@@ -6,8 +6,6 @@ committed together with `call.finish`, which stores the outcome in the row. Afte
 `call.finish` is rejected and the effects with it, so an expired call has changed nothing.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Final
 

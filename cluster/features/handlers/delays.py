@@ -5,8 +5,6 @@ therefore compares *delays*: a node's fsync or the longest stall of its event lo
 trip to a majority. See ADR 0089.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from math import inf

@@ -12,8 +12,6 @@ which is how a rollback works. *Predecessors* and *successors* in `deploys` are 
 backlog a hook takes over or has handed on, as after a rename.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress

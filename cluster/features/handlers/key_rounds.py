@@ -15,8 +15,6 @@ Retries wait only for their backoff. Before entry version 14 (`feed.is_exact` is
 part of the rounds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

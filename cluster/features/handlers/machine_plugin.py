@@ -7,8 +7,6 @@ the state may change in between. A view returns the state that such a check has 
 hook's owner, so that apply can verify that it is unchanged.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

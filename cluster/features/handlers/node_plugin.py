@@ -10,8 +10,6 @@
 - `_TIMERS` are operations that the leader proposes when their function says that they are due.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

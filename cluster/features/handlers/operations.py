@@ -1,7 +1,5 @@
 """The operations that register handlers and change their cluster-wide settings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.machine.apply_context import ApplyContext

@@ -7,8 +7,6 @@ the registered one, that one stays *active*. A worker that stops cleanly *withdr
 code can take over without a grace period.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import apsw

@@ -9,8 +9,6 @@ that lacks the request's usual permission. A rule finds the handler in the argum
 further *needs* (required permissions). A `concealed` need does not reveal its scope in a denial.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple

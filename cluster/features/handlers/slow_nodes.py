@@ -9,8 +9,6 @@ is how the peers learn it. Fast nodes send no probes. A slow leader delays all n
 gets its limit from delays.py. See ADR 0089.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf

@@ -4,8 +4,6 @@ Their partitions then move, but they keep the keys that they may have started. A
 suspected wrongly declares that itself.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -3,8 +3,6 @@
 Each node writes these warnings to its log. A worker also gets those about its own handlers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -6,8 +6,6 @@ group and pattern. When the timer fires, the hook's effects include `timer.finis
 the row is gone. So a timer that was cancelled or replaced after it fired has no effects.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Final, NamedTuple
 

@@ -10,8 +10,6 @@ like a client's request, so quotas and veto rules (`node.gate`) apply. Apply ref
 rights or the rules have changed since, and the port checks it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import Any, Final

@@ -11,8 +11,6 @@ The lease never outlasts that of the service's group membership, and the service
 only once no attempt can still run. So a worker stops before another gets the keys that it runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

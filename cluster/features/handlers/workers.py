@@ -5,8 +5,6 @@ A *worker* is a user's process that runs hooks. `hooks.attach` opens its session
 with an error that makes the worker connect to another node.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Final
 

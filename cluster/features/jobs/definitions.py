@@ -9,8 +9,6 @@ control is on. All nodes count as one owner.
 serves. The schedules that this program has declared in any other queue are *withdrawn*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, get_args
 

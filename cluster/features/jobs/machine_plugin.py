@@ -1,7 +1,5 @@
 """The state machine plugin for jobs. Their tables are among those of consumer groups."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.machine.plugins import MachinePlugin

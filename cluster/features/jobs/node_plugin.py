@@ -6,8 +6,6 @@ reads the metrics of queues from the state, and `_publish_statistics` adds those
 worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final

@@ -8,8 +8,6 @@ The loop expects a client. `LocalRequests` takes that place, and `_serve` routes
 responds to reads directly, queues a fetch, and proposes everything else to the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from random import Random

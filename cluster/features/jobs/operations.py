@@ -4,8 +4,6 @@ A job created from an event contains that event with its key and headers, so its
 larger.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.machine.apply_context import ApplyContext

@@ -7,8 +7,6 @@ A job that a handler or a workflow trigger has made contains data of an event. R
 requires the grant for the event, in addition to `jobs.read` for the queue.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import apsw

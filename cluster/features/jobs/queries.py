@@ -1,7 +1,5 @@
 """Requests that read queues and jobs."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from itertools import islice
 from typing import Any, Final

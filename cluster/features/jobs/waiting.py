@@ -1,7 +1,5 @@
 """Wait on any node for a job to finish."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -1,7 +1,5 @@
 """The state machine plugin for leases."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

@@ -1,7 +1,5 @@
 """Leases on a node: their permissions, the timer that expires them, and their metrics."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.machine.machine import Machine

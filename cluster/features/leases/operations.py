@@ -7,8 +7,6 @@ Only the deletion of keys emits events. Permissions are checked at the client po
 (permissions.py), and the owner again here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

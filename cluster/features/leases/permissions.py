@@ -8,8 +8,6 @@ A request first yields a placeholder, a `Need` whose `resource` is the lease's i
 looks up the lease, and replaces the placeholder with the permissions that this caller requires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, Final

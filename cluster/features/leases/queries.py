@@ -1,7 +1,5 @@
 """The requests that read leases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.server.context import ReadContext

@@ -5,8 +5,6 @@ which stands still while the cluster has no leader. After that nothing can renew
 Its row and its keys stay until `kv.expire_leases` deletes them together.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import apsw

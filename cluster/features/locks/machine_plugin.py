@@ -1,7 +1,5 @@
 """The state machine plugin for locks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

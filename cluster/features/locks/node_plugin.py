@@ -1,7 +1,5 @@
 """Locks on a node: their permissions, and the clients that wait for them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.node.plugin import NodePlugin

@@ -7,8 +7,6 @@ Each operation can grant or revoke the lease as well, so that taking a free lock
 are one commit each.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.machine import kv

@@ -1,7 +1,5 @@
 """The grants that locks require: those for the keys of their contenders."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

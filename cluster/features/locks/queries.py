@@ -1,7 +1,5 @@
 """Requests that read locks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.server.context import ReadContext

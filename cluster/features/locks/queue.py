@@ -7,8 +7,6 @@ removed. Only contenders that came through `lock.acquire` have a kind, and only 
 Each step reads the head of one queue, so its cost does not depend on the number of waiters.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable

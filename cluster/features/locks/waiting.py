@@ -8,8 +8,6 @@ Apply lists the contenders that it changed, so a handover wakes only those, and 
 the waiters nothing. If that list has overflowed, all waiters are checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

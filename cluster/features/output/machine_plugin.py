@@ -1,7 +1,5 @@
 """The state machine plugin for live output."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.machine.apply_context import ApplyContext

@@ -1,7 +1,5 @@
 """Live output on a node: its permissions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.node.plugin import NodePlugin

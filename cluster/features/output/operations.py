@@ -5,8 +5,6 @@ lease and by `start`, which grows with each start under that lease. It numbers t
 start from 0, so that it can send one again.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.machine.apply_context import ApplyContext

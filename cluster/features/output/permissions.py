@@ -3,8 +3,6 @@
 That is `jobs.read` for its queue, and the grant for the event that the job came from, if any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

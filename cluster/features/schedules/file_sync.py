@@ -3,8 +3,6 @@
 If the files of several nodes differ, apply decides which one is active.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The state machine plugin for schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ they are due. `schedule.install` creates the schedules that job functions declar
 node's configuration files, and wakes it after each reload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The operation by which a member declares a schedule of its configuration files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.machine.apply_context import ApplyContext

@@ -6,8 +6,6 @@ A caller who may neither read nor write their data sees only the keys, topics an
 name.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

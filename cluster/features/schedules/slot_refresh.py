@@ -4,8 +4,6 @@ Governments change time zone rules, and machines receive the changes through upd
 checks all schedules, a page at a time, when it is elected and then every minute.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.machine.machine import Machine

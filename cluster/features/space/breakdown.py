@@ -4,8 +4,6 @@
 are dropped, and topics are merged into shorter patterns.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from heapq import nlargest

@@ -1,7 +1,5 @@
 """The check of `cluster doctor` for a log that grows without limit."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Disk space on a node: defragmentation, usage scans, and the checks of growth."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

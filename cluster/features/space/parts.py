@@ -7,8 +7,6 @@ so it takes a larger sample if the parts do not add up to the known total. The p
 described in https://sqlite.org/fileformat2.html.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ checkpoints. The event loop adds them up in short slices: Python code in a threa
 the interpreter lock at each statement of a Raft step.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from itertools import islice

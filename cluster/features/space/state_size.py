@@ -4,8 +4,6 @@ The parts are estimated in the background, so that neither `doctor` nor a scrape
 In a small state they are estimated only after a scrape.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from functools import partial

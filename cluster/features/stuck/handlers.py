@@ -1,7 +1,5 @@
 """Find the handlers whose events, timers or calls nothing will continue."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The cost grows with the number of queues and job names, and not with the jobs that wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from functools import cached_property
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Give the reports of stuck work to `cluster doctor` and to a metric. Both read in a thread."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Say why one job or run is stuck, in the words of `cluster doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final
 

@@ -4,8 +4,6 @@
 Waiting for a signal, an event or a time is healthy, and so is waiting behind other work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from shlex import quote
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ once. It is derived from the handler's policy, its position and its dead letters
 does not run unless an operator or a deploy changes something.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from functools import cache, cached_property, lru_cache, partial

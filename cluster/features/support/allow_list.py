@@ -3,8 +3,6 @@
 A new configuration key or check is therefore safe without a change to this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
 from enum import Enum

@@ -9,8 +9,6 @@ response to `status`, or has the key `unreachable`. `handler_findings` checks th
 `hooks.list`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime

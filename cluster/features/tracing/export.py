@@ -1,7 +1,5 @@
 """The span export of nodes and gateways, and its findings for `cluster doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cluster.core.system.findings import Finding

@@ -1,7 +1,5 @@
 """Requests that set and list veto rules."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

@@ -18,8 +18,6 @@ The steps are generators. They yield None to let other tasks run, or an `Evaluat
 costly for the event loop, which the caller must run before it continues. Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial

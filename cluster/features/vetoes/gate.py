@@ -18,8 +18,6 @@ The path of a request is `submit`, `_evaluate`, `_propose` and `_on_result`, whi
 starts the next round. A delayed request passes through `_delay` and `_finish` before `_propose`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass

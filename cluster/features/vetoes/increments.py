@@ -10,8 +10,6 @@ transaction has `branch = (transaction, number of the branch)`. After the transa
 it may have written are `Unknown`. Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 

@@ -6,8 +6,6 @@ they take. A write also sees the earlier writes of its request. An item inside a
 `branch = (transaction, number of the branch)`. Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from cluster.core.machine.machine import Machine

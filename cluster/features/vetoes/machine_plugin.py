@@ -1,7 +1,5 @@
 """The state machine plugin for veto rules."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Veto rules on a node: their permissions, the write gate, and the rules of the node's file."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -11,8 +11,6 @@ applies from the first write on.
 rule with `ask` has no local code: `RequestReplyRunner` sends the write to a topic's subscribers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 

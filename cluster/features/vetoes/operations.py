@@ -16,8 +16,6 @@ As a result, a node may learn of a rule late. No rule is evaluated during apply,
 would have to agree on every detail. Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b

@@ -9,8 +9,6 @@ names the same keys as its first attempt, so it waits for that attempt and is no
 it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import trio

@@ -1,7 +1,5 @@
 """Pass the outcomes of a node's own handlers and jobs to the rules that cover handlers."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgpack

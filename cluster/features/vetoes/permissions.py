@@ -6,8 +6,6 @@ those writes. And the reason of an objection may quote a value, so only readers 
 it. The request table refers to the functions in `RULES` by name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 

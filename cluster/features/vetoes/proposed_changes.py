@@ -10,8 +10,6 @@ A rule sees what a handler would get if the request were applied: the same topic
 fields (docs/reference/events.md), but before the event exists. Pure code, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 

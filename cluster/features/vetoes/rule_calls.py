@@ -10,8 +10,6 @@ caller gets a response whatever the code is doing, so a hung process blocks no r
 which the handler host replaces an interrupted process does not count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

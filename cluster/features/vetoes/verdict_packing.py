@@ -1,7 +1,5 @@
 """Pack a client's request with the verdict of the veto rules, which operations.py checks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 

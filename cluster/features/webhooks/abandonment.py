@@ -1,7 +1,5 @@
 """Stop holding back retention for long-disabled webhooks, and report what they have lost."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The state machine plugin for webhooks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

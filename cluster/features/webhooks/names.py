@@ -7,8 +7,6 @@ An *owner* is a tenant with a grant such as `webhooks.manage:acme`. For that cal
 `ep_acme--shop`, and requests that list or create webhooks default to the owner `acme`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ without its id. `_install` adds `Abandonment`, which stops retention from waitin
 has been disabled for long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from heapq import nlargest

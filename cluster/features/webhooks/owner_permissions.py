@@ -9,8 +9,6 @@ about. The second lists the permissions (*needs*) for the events that the reques
 show.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 

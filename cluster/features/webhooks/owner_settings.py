@@ -4,8 +4,6 @@ The others refer to other handlers or to nodes (`after`, `scope`), or decide how
 cluster a webhook can occupy (`priority`, `concurrency`, `on_failure`, `disable_after`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

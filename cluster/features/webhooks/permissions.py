@@ -6,8 +6,6 @@ event in its response, so errors and headers are shown only to callers who may r
 owner_permissions.py has the rules for tenants, who manage only their own webhooks.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

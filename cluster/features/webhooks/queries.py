@@ -1,7 +1,5 @@
 """Read requests for webhooks and their delivery attempts. No response contains a secret."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Any, Final
 

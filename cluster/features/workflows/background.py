@@ -8,8 +8,6 @@ time has come, and advances the tasks. A task is `(kind, run, number, last child
 `table.Task`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

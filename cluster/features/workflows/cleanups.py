@@ -10,8 +10,6 @@ The run would then continue from a state that it has undone. The worker makes th
 They contain no data of the run, so nothing in them is redacted or erased.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 

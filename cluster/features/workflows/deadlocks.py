@@ -10,8 +10,6 @@ submitting run, or an ancestor that waits for that run. The search is bounded, s
 large cycle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -12,8 +12,6 @@ step or wait. The details of an entry are:
 These are tables of their own, because the tables of entry version 11 cannot be altered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 

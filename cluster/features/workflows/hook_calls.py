@@ -5,8 +5,6 @@ waits: the apply that ends the call ends the entry, and `journal.stop_waiting` e
 an entry that ends in any other way.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from contextlib import suppress

@@ -13,8 +13,6 @@ function's later calls can clean up. A *timer* is an entry for a timeout of the 
 loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final

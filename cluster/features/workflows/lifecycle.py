@@ -8,8 +8,6 @@ A run may start jobs as its *children*. One journal entry, the *join*, counts th
 of them have ended.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.machine.apply_context import ApplyContext

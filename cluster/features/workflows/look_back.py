@@ -8,8 +8,6 @@ Events after the revision `after` count, and nil means no look-back. Apply scans
 stretch of the log: the worker searches up to `searched_to` through the event index.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

@@ -7,8 +7,6 @@ leader's timer (background.py) continues with the rest. Each run gets a copy of 
 journal, because retention may remove the original before the run is replayed.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgpack

@@ -1,7 +1,5 @@
 """Workflows on a node: permissions, the timer and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

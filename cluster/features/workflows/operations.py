@@ -9,8 +9,6 @@ returned unchanged, so a repeated request is harmless.
 writes that commit together with the entry. `call` has the details for replays (details.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -8,8 +8,6 @@ An erasure walks from parents to children. So the row of a deleted job stays for
 row names it as its parent.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import apsw

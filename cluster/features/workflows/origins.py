@@ -6,8 +6,6 @@ child. It decides who may read the job, and whether erasing the event erases the
 Workers get it in the headers EVENT_HEADER (`REVISION` or `REVISION KEY`) and PARENT_HEADER.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import apsw

@@ -5,8 +5,6 @@ whose parent is dead. It can be anywhere below a run, because a child may die wh
 lives.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.machine.apply_context import ApplyContext

@@ -7,8 +7,6 @@ originals it may read. A wait's *sources* are `[kind, pattern or signal name, ke
 searched_to]`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

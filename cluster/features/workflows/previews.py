@@ -1,7 +1,5 @@
 """Serve `job.preview`: the states of jobs, and the orphans below them (see orphans.py)."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import Final

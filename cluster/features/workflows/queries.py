@@ -5,8 +5,6 @@ step, wait or set of children. Workers read it to replay the function, and users
 progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

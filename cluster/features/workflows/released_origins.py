@@ -14,8 +14,6 @@ upgrade, a background task stores the result for each job, before retention remo
 evidence.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

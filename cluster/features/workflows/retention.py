@@ -1,7 +1,5 @@
 """Retention of runs: measure and trim a run's journal, and count its ignored starts."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

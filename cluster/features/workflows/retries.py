@@ -9,8 +9,6 @@ force. Otherwise the run would go on from a state that it has undone, and ship a
 refunded. A worker can also stop a run until it is forced, whatever a replay would do (cleanups.py).
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

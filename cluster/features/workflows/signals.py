@@ -5,8 +5,6 @@ event log. Each signal ends one wait, which stores it in its journal entry. A wa
 registered with an empty pattern and the key `RUN/NAME`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -13,8 +13,6 @@ begins an empty journal in the same job. Besides runs and entries, the tables ho
 - `workflow_tasks`: work that the leader's timer does in slices (background.py).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields

@@ -1,7 +1,5 @@
 """Let a run add tags to its job. They are rows of `job_tags`, like those of a submission."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import apsw

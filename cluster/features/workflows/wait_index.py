@@ -1,7 +1,5 @@
 """Find the events of a log entry that runs wait for, without a query for the others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -9,8 +9,6 @@ A *gap* means that retention has removed events which the wait should have seen.
 run's last step fails the wait, and an older one only adds a warning.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgpack

@@ -1,7 +1,5 @@
 """Notify the worker of a run in memory when one of its waits ends, or it is cancelled."""
 
-from __future__ import annotations
-
 import trio
 
 from cluster.core.server.caller import Caller

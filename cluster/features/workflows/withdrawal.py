@@ -5,8 +5,6 @@ task that awaits the call, as a timeout does. Or newly deployed code may no long
 both cases the entry must stop waiting, and give back any signal that it has taken.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.machine.apply_context import ApplyContext

@@ -13,8 +13,6 @@ ticket is valid, and only to a node of release 0.9 or later. Otherwise it is *ab
 viewers lease another. With an older node, each ticket gets a client like a token.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A fetch is a mutation, so it belongs to a *session*, in which the cluster recogn
 sequence number. A fetch may wait a long time for events, so each running one has its own session.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

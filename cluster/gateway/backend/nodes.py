@@ -4,8 +4,6 @@ A caller's client connects to one node at a time, and normally runs on the gatew
 (`trio_guest.py`). `query_nodes` opens a connection to every node, in a thread of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping, Sequence

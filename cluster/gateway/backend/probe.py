@@ -4,8 +4,6 @@ A gateway has no credentials of its own, so it can make no request. It only exch
 node that is not ready refuses the flag `needs_ready` with `NoLeader`, before it authenticates.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Concurrency and rate limits for each caller. Pure code: the time is an argument."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager

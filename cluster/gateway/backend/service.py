@@ -5,8 +5,6 @@ A request calls `Service.caller` or `lease` to borrow the cluster client that be
 the counts of faults and refusals that the gateway reports to its node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator

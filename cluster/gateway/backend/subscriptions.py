@@ -6,8 +6,6 @@ event reaches the stream's task without a trio task or another thread.
 A *viewer* is a stream with a ticket. All viewers share one client (callers.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import uniform
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ A call arrives as gRPC on HTTP/2 (`start_http2`), or as JSON on either version o
 are plain pages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

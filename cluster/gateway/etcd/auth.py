@@ -4,8 +4,6 @@ The nodes check every token and certificate. The port itself keeps no sessions, 
 every node and across restarts.
 """
 
-from __future__ import annotations
-
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import EtcdCall
 from cluster.gateway.etcd.errors import AUTH_FAILED, AUTH_NOT_ENABLED, EtcdError

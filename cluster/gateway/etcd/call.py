@@ -5,8 +5,6 @@ credentials and within the caller's deadline. `view` is what the node last repor
 about the cluster: its members, leader and term.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """One timer for the deadlines of all calls, of which nearly all end in time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

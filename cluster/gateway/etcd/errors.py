@@ -4,8 +4,6 @@ Clients recognize an error by its exact message, so these must never change. An 
 etcd does not have gets the closest gRPC code and a message that starts with `tremula: `.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ protobuf messages. A *unary* call has one of each (`read`, `respond`), and a str
 (`read_stream`, `send`, `end`). An argument named `kind` is the class of the request message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 As in etcd, it knows only the empty service name and needs no leader, so it agrees with `/livez`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final

@@ -11,8 +11,6 @@ The frames of an ordinary unary call take a *shortcut* (`_take_shortcut`). All o
 jh2, whose events reach `_handle`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

@@ -3,8 +3,6 @@
 jh2's own checks are much slower, and close the whole connection for one malformed request.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Any, Final

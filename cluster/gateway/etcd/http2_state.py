@@ -11,8 +11,6 @@
 Only this module uses jh2's private names.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import cached_property
 from typing import Any, Final

@@ -5,8 +5,6 @@ protobuf's own `json_format` is several times slower, and silently drops invalid
 and unknown enum names, so a malformed request would change the wrong key.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from typing import Any, Final

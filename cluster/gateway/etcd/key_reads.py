@@ -1,7 +1,5 @@
 """Send the linearizable reads of single keys that arrive together as one request (ADR 0090)."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

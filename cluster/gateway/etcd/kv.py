@@ -11,8 +11,6 @@ A *row* is `[key, value, create_revision, mod_revision, version, lease]`. In a p
 current value or lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final
 

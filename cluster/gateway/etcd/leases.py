@@ -1,7 +1,5 @@
 """etcd's Lease service, on the native leases. etcd counts whole seconds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final

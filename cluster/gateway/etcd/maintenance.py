@@ -5,8 +5,6 @@ come from `call.view`, which the node updates by sending reports to this process
 changes them waits for the report before it responds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ The classes live in a private descriptor pool, so they cannot clash with those o
 the same process, and no generated code is needed.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

@@ -1,7 +1,5 @@
 """The methods of etcd's API that are supported. `unsupported.py` answers the others."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 

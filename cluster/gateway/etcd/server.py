@@ -6,8 +6,6 @@ all further callbacks of `asyncio.Protocol` to an `Http2Connection`. Both protoc
 `Application`, which knows each connection's client as a `Peer`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

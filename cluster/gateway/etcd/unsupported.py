@@ -1,7 +1,5 @@
 """What to do instead of calling the methods of etcd's API that are not supported."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -3,8 +3,6 @@
 A value takes two or three bytes in a request, and about a hundred once it is decoded.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError

@@ -9,8 +9,6 @@ function that follows the events in the outbox reopens it, so a slow client slow
 stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

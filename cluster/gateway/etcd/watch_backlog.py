@@ -5,8 +5,6 @@ drops what arrives and reads it again later. To free memory, streams whose clien
 reading are closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 from typing import Final, Protocol

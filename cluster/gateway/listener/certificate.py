@@ -3,8 +3,6 @@
 Public CAs renew certificates every few weeks, and a restart would end all streams.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -7,8 +7,6 @@ Viewers do not count against `connections_max`, but only a request shows who is 
 proxy may open further connections, as after a restart. Each is refused unless it is a viewer's.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from http import HTTPStatus

@@ -10,8 +10,6 @@ and keeps in `pipeline` those that wait for an earlier response. Parsing pauses 
 Every refusal ends in `_finish`, which sends it after the earlier responses and then closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sized
 from http import HTTPStatus

@@ -9,8 +9,6 @@ The clients of the cluster need trio too. `hosting_clients` runs them in the sec
 trio as a guest of the asyncio loop, so that a request never switches threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

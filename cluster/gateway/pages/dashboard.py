@@ -4,8 +4,6 @@ The content security policy allows only these scripts and this server. It also f
 strings as HTML, so user data stays text even if a screen has a bug.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from functools import cache

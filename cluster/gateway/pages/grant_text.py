@@ -4,8 +4,6 @@ In the request table, a permission is either an action with the argument that it
 name of a function, such as `txn()`, that derives the grants from the request's content.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tremula.requests import Request

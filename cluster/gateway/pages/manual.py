@@ -1,7 +1,5 @@
 """Render the pages of the manual for the dashboard, under `/ui/docs/`."""
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 

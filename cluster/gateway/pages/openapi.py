@@ -5,8 +5,6 @@
 `finish` fills those dictionaries in.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from http import HTTPStatus

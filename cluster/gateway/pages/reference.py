@@ -4,8 +4,6 @@ The page uses the dashboard's style sheet and security policy. It needs no scrip
 from other sites.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterable, Iterator

@@ -7,8 +7,6 @@ that is not fully upgraded refuses such a request. A route that publishes is the
 the key, because its message id also prevents duplicates. Other routes fail.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from hashlib import sha256

@@ -5,8 +5,6 @@ must come from this origin, from a configured origin, or not from a browser, and
 one that is served. Incoming webhooks are exempt: they are signed, and may use any host name.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import AbstractContextManager
 from http import HTTPStatus

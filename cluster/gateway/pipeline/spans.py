@@ -1,7 +1,5 @@
 """Continue the trace of an HTTP request that has a `traceparent` header."""
 
-from __future__ import annotations
-
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from cluster.gateway.protocol.headers import headers_of

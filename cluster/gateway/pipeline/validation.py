@@ -1,7 +1,5 @@
 """Validate the headers, query and JSON body of a request against the types of its route."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final

@@ -4,8 +4,6 @@ Bytes are a string if they are valid UTF-8, and Base64 otherwise; the field `NAM
 which. An event has the fields that docs/reference/events.md lists for its topic.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Honour or refuse the headers that change the meaning of a request body (RFC 9110, RFC 9530)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Read the head of a request: its headers, path and query. Nothing is guessed or replaced."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from urllib.parse import parse_qsl, unquote_to_bytes

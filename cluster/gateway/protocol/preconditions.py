@@ -1,7 +1,5 @@
 """Evaluate `If-Match` and `If-None-Match` (RFC 9110, section 13)."""
 
-from __future__ import annotations
-
 import re
 from http import HTTPStatus
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@
 only if it did not.
 """
 
-from __future__ import annotations
-
 import time
 from http import HTTPStatus
 from typing import Any, Final

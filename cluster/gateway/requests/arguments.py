@@ -4,8 +4,6 @@ The names are those of the request table. An effect is an object with one member
 `{"put": {"key": "a", "value": "1"}}`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from typing import Annotated, Any, Final, get_args, get_origin

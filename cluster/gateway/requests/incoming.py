@@ -4,8 +4,6 @@ A small body usually arrives together with its headers. The connection then mark
 `COMPLETE` in its ASGI scope, and the body is read without the cost of a timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from http import HTTPStatus
 

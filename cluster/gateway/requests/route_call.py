@@ -5,8 +5,6 @@ or `fields` from it, and calls `send_request`, which reaches the cluster with th
 Large JSON is converted in a separate thread, so that other requests continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Routes that submit jobs, define queues and groups, and redrive, as the Python client does."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from starlette.responses import Response

@@ -1,7 +1,5 @@
 """Routes that publish events and read pages of the log."""
 
-from __future__ import annotations
-
 import asyncio
 from http import HTTPStatus
 

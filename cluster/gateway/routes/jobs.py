@@ -1,7 +1,5 @@
 """Routes that list jobs, with the filters of `cluster job list`, change them and wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -7,8 +7,6 @@ only exclude revisions. Expecting `INTEGER_MAX`, which no key has, makes a write
 Nodes return a key as a *row*, whose fields are the parameters of `_key_fields`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Routes for leases. Ids are hexadecimal strings, because JavaScript cannot hold 63 bits."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Any
 

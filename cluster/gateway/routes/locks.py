@@ -4,8 +4,6 @@ POST   /locks/reports  {"ttl": "15s", "wait": 30}  -> {"key": ..., "token": 7, "
 DELETE /locks/reports?lease=1f...                     -> {"released": true}
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

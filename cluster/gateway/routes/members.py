@@ -1,7 +1,5 @@
 """Routes that tell whether members can be stopped."""
 
-from __future__ import annotations
-
 from starlette.responses import Response
 
 from cluster.gateway.requests.route_call import RouteCall, json_response

@@ -4,8 +4,6 @@ These routes query every node on its own connection. A node that does not respon
 or reported as unreachable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

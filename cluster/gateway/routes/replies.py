@@ -4,8 +4,6 @@ POST /requests/prices.get?wait=5  apples   -> {"id": 7, "reply": {"payload": "1.
 POST /requests/7/reply            1.20     -> {"accepted": true}
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -9,8 +9,6 @@ bookmark once a node has confirmed it, or else an error.
 A WebSocket with a ticket holds a viewer's slot, so it is closed when its ticket is no longer valid.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractContextManager, aclosing, closing, nullcontext, suppress
 from typing import Any, Final

@@ -7,8 +7,6 @@ sends a bookmark every 15 s, so that a reader of rare events stays ahead of rete
 lags: events are read only as fast as its socket accepts them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -4,8 +4,6 @@ A row names either a request of the request table, whose arguments and result it
 function with types from `cluster/gateway/schemas/`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

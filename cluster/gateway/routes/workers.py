@@ -9,8 +9,6 @@ redelivered.
 A *receipt* is `REVISION.TOKEN`: the event, and the fencing token of the fetch that leased it.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from starlette.responses import Response

@@ -1,7 +1,5 @@
 """Routes for workflow runs. The routes of jobs wait for, cancel and retry them."""
 
-from __future__ import annotations
-
 from starlette.responses import Response
 
 from cluster.gateway.protocol.bodies import JSON, dumps_field

@@ -1,7 +1,5 @@
 """The route that returns the response of a webhook's receiver."""
 
-from __future__ import annotations
-
 from starlette.responses import Response
 
 from cluster.gateway.requests.route_call import RouteCall

@@ -4,8 +4,6 @@ A retry gets the same response and publishes nothing (`incoming_events.py`). A s
 why it was refused (the log has the reason), and credentials never enter an event.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

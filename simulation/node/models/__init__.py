@@ -6,8 +6,6 @@ where the result or the tables differ from what the documentation promises. Beca
 exact order of operations, a model needs no allowance for timeouts or lost responses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby

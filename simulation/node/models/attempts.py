@@ -6,8 +6,6 @@ operation (a *step*), and compares the worker's *settlement* with that record. A
 or `dead` (give up). The fencing `token` identifies one delivery of a job.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The calls of `programs`: what a caller sees is what has happened in the cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

@@ -8,8 +8,6 @@ for each with `group.settle`: `ack`, `nack` (failed), `later` (not counted as a 
 or `extend` for a longer lease. A *unit* is the effects that commit with one event.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -8,8 +8,6 @@ the *elapsed clock*, which runs only while there is a leader. `expect_timer` che
 will propose the deletion in time.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import apsw

@@ -7,8 +7,6 @@ A delay is measured on the *steady clock*, which never jumps. An absolute time i
 which is `offset_ms` ahead of the steady clock.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import apsw

@@ -10,8 +10,6 @@ and a `concurrency_key` limits how many run at once. The product calls a job *he
 limit blocks it. A *member* is a worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction

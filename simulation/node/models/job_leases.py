@@ -6,8 +6,6 @@ outcome (*settles* it), at its deadline, or with the member's session. All times
 clock*, which runs only while there is a leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ The product marks a ready job as *held* while a limit blocks it. The column `hel
 limit, and starts with `~` for a rate or `@` for a function's concurrency in a worker.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from math import inf

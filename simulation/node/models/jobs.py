@@ -18,8 +18,6 @@ arguments and results are:
     group.settle  [group, member, settlements, effects by job] -> the refused settlements
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from math import inf

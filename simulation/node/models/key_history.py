@@ -7,8 +7,6 @@ in etcd all changes of a transaction share one, as do the deletions of one lease
 them the revision of the first of those changes.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import apsw

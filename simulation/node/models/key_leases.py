@@ -14,8 +14,6 @@ only while there is a leader. The positional arguments are:
     put           [key, value, ttl_ms, expected revision, lease id]
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

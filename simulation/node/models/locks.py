@@ -8,8 +8,6 @@ its key `NAME/LEASE`. Its *token* is the revision that created the key. A *fence
 condition that passes only while that token holds the lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import inf

@@ -7,8 +7,6 @@ with those optimizations turned off. The end of a run compares the digest after 
 tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgpack

@@ -17,8 +17,6 @@ executes it with `run`. `check_serial_order` later calls the same `run` on a dic
 - `call` and `timer` do nothing. They identify a program that came from a call or a timer.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections import Counter

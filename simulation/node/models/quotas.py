@@ -6,8 +6,6 @@ write. It keeps a lower and an upper bound (`_least`, `_most`) for the day's usa
 usage must lie between them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

@@ -13,8 +13,6 @@ reads the next slot from the product's row, checks that `missed` allows the slot
 it, and adopts it. After each step, all rows must match the model.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The delays come from the programs, and not from the operations that the product 
 They count from the program's commit, on the *steady clock*, which follows real time.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Each folder has the workloads of one subject, and `simulation/node/world.py` cho
 for a run. The modules beside the folders serve all subjects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from random import Random
 from typing import Any, TypeVar

@@ -7,8 +7,6 @@ has `stopped`. Outcomes have Jepsen's names: `OK`, `FAIL` (the request certainly
 `INFO` (unknown).
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager

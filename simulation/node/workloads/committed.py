@@ -1,7 +1,5 @@
 """The committed entries of a run, for models that need the clocks that the leader stamped."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgpack

@@ -5,8 +5,6 @@ they take a lease. The fault lasts about as long as the lease's TTL, so that the
 barely survives and sometimes expires.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Handler behaviour and checks that several workloads share."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from random import Random

@@ -4,8 +4,6 @@ An upper bound on time ("the waiter gets the reply at once") does not apply whil
 Workloads check such bounds only for intervals in which the cluster was healthy throughout.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -5,8 +5,6 @@ applied entries provides. They are submitted inside a node, as if they had been 
 to the leader.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from functools import partial
 from random import Random

@@ -6,8 +6,6 @@ revisions in its response, and a refused one is absent. Each follows everything 
 acknowledged before it began.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

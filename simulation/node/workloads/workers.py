@@ -5,8 +5,6 @@ results. It fetches jobs or events under a fencing token, and *settles* each wit
 verdict, argument]`. The verdict `forget` is never sent: the worker lets that lease expire.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from simulation.node.workloads.clients import RoundsClient

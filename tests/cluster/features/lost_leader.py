@@ -1,7 +1,5 @@
 """A node that loses its leader in the middle of a request with several operations."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

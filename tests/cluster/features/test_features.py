@@ -1,8 +1,6 @@
 """Schedules, delayed events, consumer groups and jobs on a real cluster, without faults. The slow
 tier runs each of them while leaders are killed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

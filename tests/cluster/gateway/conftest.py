@@ -1,7 +1,5 @@
 """Fixtures for a live gateway, a browser, and the dashboard of a one-node cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Upper-case placeholders are filled from earlier responses, so they refer to real
 leased event, a dead letter or a job.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

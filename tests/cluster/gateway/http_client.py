@@ -1,7 +1,5 @@
 """A minimal HTTP client for the gateway's API."""
 
-from __future__ import annotations
-
 import json
 from http.client import HTTPConnection
 from typing import Any, NamedTuple

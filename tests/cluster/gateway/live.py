@@ -1,7 +1,5 @@
 """A live node with its gateway and an incoming webhook, and raw HTTP connections to it."""
 
-from __future__ import annotations
-
 import hmac
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Features for web pages: stream tickets, finite streams and cross-origin requests."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

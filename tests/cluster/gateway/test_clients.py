@@ -4,8 +4,6 @@ The programs in clients/ read one request per line, `METHOD URL FRAMING BASE64`,
 response per line, `STATUS BASE64`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

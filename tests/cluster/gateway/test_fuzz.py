@@ -9,8 +9,6 @@ Each seed has a new node, and sends that many requests to each route with a JSON
 as many to the others. TREMULA_FUZZ_ROUTES="POST /webhooks" selects routes by a regular expression.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

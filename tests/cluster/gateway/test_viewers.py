@@ -1,7 +1,5 @@
 """Tests for viewers: streams with tickets, which share one connection to the nodes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

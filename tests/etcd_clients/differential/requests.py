@@ -5,8 +5,6 @@ those that the server has reported. The generator avoids what docs/reference/etc
 different, and what etcd 3.4 does differently from later versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import Random

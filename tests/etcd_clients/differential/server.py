@@ -1,7 +1,5 @@
 """Send generated requests to one server, and make its responses comparable with another's."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator

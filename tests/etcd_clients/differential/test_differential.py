@@ -3,8 +3,6 @@
 A failure names its seed. TREMULA_ETCD_SEEDS=7:8 repeats seed 7.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Run etcdctl against a store."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager

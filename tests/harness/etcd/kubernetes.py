@@ -1,7 +1,5 @@
 """Run kube-apiserver on a store, and use it with kubectl or over HTTP."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import ssl

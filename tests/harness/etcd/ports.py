@@ -1,7 +1,5 @@
 """Nodes with an etcd port, and a small client for both of its encodings."""
 
-from __future__ import annotations
-
 import json
 import ssl
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Run other people's programs, isolated from the user's settings, proxies and home folder."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -7,8 +7,6 @@ $TREMULA_PROGRAMS, by default tremula/programs in ~/.cache, or in /var/cache for
 names, all of them are installed, which takes about 2 GB.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Three nodes of Tremula or of etcd, behind the same interface."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ Each node's peer address is a relay. A partition holds back the data between one
 others and closes nothing, as a broken link does. Clients still reach every node.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -8,8 +8,6 @@ A seccomp filter hands each call to a supervisor, which lets it continue after t
 calls wait concurrently. Unlike LD_PRELOAD, this works for Go programs. It needs Linux 5.19.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import heapq

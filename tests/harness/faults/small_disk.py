@@ -4,8 +4,6 @@ If the user may mount a tmpfs, a ballast file fills it. Otherwise a file size li
 process has the same effect on its database.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

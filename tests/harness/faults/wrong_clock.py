@@ -7,8 +7,6 @@ machine's clock is shared, so only this process's time functions are patched. Th
 which Raft's timers use, is unchanged.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -3,8 +3,6 @@
 The arguments are the descriptor of a listening socket, and "nodes" or "commands".
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import json

@@ -1,7 +1,5 @@
 """Decode the requests that an OTLP/HTTP exporter sent to the `Receiver` of receiver.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

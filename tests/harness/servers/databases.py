@@ -8,8 +8,6 @@ server, has its own:
         url = server.create_database()  # postgresql://postgres@127.0.0.1:PORT/NAME
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Thousands of webhook endpoints in one process, each with a loopback address of its own."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

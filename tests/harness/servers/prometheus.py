@@ -1,7 +1,5 @@
 """A real Prometheus server on loopback. `./dev programs prometheus` installs it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

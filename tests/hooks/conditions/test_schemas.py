@@ -1,7 +1,5 @@
 """Tests for the JSON Schemas of veto rules: validating payloads, and which schemas are accepted."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from uuid import UUID

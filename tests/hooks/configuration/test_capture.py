@@ -1,7 +1,5 @@
 """`[[hooks.capture]]`: the configuration of how much of each value the log keeps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Handlers whose work waits in queues."""
 
-from __future__ import annotations
-
 from tremula import GiveUp, HookContext, JobContext, hook, job
 
 

@@ -1,7 +1,5 @@
 """Handler queries on three real nodes, of which only one runs the event."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Listings, metrics and `doctor` count the event of a job-mode handler by the state of its job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Reading real-world crontabs: the schedule for each line, and the command its handler runs."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess

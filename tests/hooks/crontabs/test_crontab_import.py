@@ -1,7 +1,5 @@
 """However a crontab changes between imports, a schedule runs its own line's command or nothing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

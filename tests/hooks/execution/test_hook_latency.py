@@ -1,7 +1,5 @@
 """No timer lies between an event and a result that a client or another handler waits for."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 

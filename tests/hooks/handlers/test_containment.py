@@ -5,8 +5,6 @@ A single node is the leader throughout. If a handler blocked its event loop for 
 end.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Capturing the output of handlers in the log."""
 
-from __future__ import annotations
-
 import trio
 from trio.testing import MockClock, memory_stream_one_way_pair
 

@@ -1,7 +1,5 @@
 """Build the job that a handler in job mode submits for an event."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hooks.attempts.attempt import Attempt

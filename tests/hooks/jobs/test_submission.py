@@ -1,7 +1,5 @@
 """Submitting an event as a job, and recovering the event from the job for the handler."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Which addresses webhooks may connect to. These tests only check addresses and send nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from hooks.outgoing.address_guard import is_allowlisted, networks, refusal

@@ -1,7 +1,5 @@
 """The sender's connections: reuse, expiry, limits, and isolation from hanging receivers."""
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

@@ -3,8 +3,6 @@
 A fake resolver returns only loopback addresses, of which 127.0.0.1 is the only one allowed.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

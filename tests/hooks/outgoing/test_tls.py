@@ -1,7 +1,5 @@
 """Webhooks over TLS: the sender connects to the checked address and still verifies the name."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path

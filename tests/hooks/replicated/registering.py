@@ -1,7 +1,5 @@
 """Register handlers and define their groups in a state machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType

@@ -1,7 +1,5 @@
 """The `hooks.hook.executed` and `hooks.hook.failed` events that a checkpoint emits or omits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

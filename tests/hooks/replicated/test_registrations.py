@@ -1,7 +1,5 @@
 """Handler registration: which policy becomes active, and the effects on groups and the log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Registrations against a simple model: the active policy, removals and emitted events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Node reports: each emits exactly one event, however often it is submitted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import apsw

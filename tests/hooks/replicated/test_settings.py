@@ -1,7 +1,5 @@
 """Cluster-wide hook settings: which value wins, and which nodes' configuration files differ."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Pausing a group versus disabling its handler, and the actor recorded for operator actions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """To handlers, a triggered event on a user topic looks like a published event."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

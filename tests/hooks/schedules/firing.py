@@ -1,7 +1,5 @@
 """Advance the clock of a state machine, and fire the schedules that are due."""
 
-from __future__ import annotations
-
 from hooks.schedules.firing import firings
 from tests.harness.entries import Driver
 

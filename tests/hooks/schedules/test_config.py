@@ -1,7 +1,5 @@
 """Parsing `[[schedules]]` tables, and the errors for invalid ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Cronie's extensions of the cron syntax, and the explanations for what is rejected."""
 
-from __future__ import annotations
-
 import pytest
 
 from hooks.schedules.cron_syntax import normalize, step_warning

@@ -5,8 +5,6 @@ robfig/cron (the calendar), where they follow Debian's rules. Where these source
 `test_timing.py` shows which behaviour applies here.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from zoneinfo import ZoneInfo
 

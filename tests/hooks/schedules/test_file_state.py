@@ -1,7 +1,5 @@
 """Which schedule is active when the nodes' configuration files differ, change or are removed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A function's schedule follows the workers that register it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,8 +1,6 @@
 """Schedule state: a slot fires once, whichever leader proposes it, and missed slots follow the
 schedule's `missed` policy."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

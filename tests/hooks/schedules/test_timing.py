@@ -1,7 +1,5 @@
 """When schedules fire: Debian's rules for cron, and which timings are rejected."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A slot whose time has come fires or counts as skipped, wherever its schedule is defined."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Send webhooks through a real handler host."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Run a hook service that delivers a stored webhook to a recording receiver."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Store a sample webhook in a state machine, and publish events for it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hooks.limits import DEFAULT_LIMITS

@@ -1,7 +1,5 @@
 """Retention stops waiting for a webhook that has been disabled for long."""
 
-from __future__ import annotations
-
 from hooks.replicated import abandoned
 from pubsub import group_reads
 from tests.harness.entries import Driver

@@ -1,7 +1,5 @@
 """An event that counts as done has its last attempt in the webhook's history."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The body and headers of webhook requests in each format, and body templates."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The topics, delivery ids and handshakes of the senders of incoming webhooks."""
 
-from __future__ import annotations
-
 import pytest
 
 from hooks.webhooks import signing

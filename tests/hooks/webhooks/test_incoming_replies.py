@@ -1,7 +1,5 @@
 """Replies to incoming webhooks, formatted so that the sender displays them as plain text."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Authenticating incoming webhooks: the senders' public test vectors, and tampered requests."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Callable
 from hashlib import sha256

@@ -3,8 +3,6 @@
 Requires nginx on the PATH, or named by TREMULA_NGINX.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

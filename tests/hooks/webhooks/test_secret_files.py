@@ -1,7 +1,5 @@
 """Reading secret, token and template files in the forms that editors and shells save them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Webhooks sent through the real handler host to test receivers on loopback."""
 
-from __future__ import annotations
-
 import json
 import socket
 import time

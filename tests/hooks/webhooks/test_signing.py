@@ -1,7 +1,5 @@
 """Standard Webhooks signatures, checked against the public test vectors and the public package."""
 
-from __future__ import annotations
-
 import secrets
 from base64 import b64encode
 from datetime import UTC, datetime

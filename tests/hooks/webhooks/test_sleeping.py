@@ -1,7 +1,5 @@
 """The group of a webhook sleeps while it has no events, and misses none."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A webhook is changed or deleted while a node still acts on its earlier definition."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

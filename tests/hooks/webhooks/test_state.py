@@ -1,7 +1,5 @@
 """The replicated state of webhooks and their delivery history."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

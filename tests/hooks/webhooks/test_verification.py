@@ -1,7 +1,5 @@
 """Endpoint verification, tested with the specification's vectors and receivers on loopback."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler
 

@@ -1,7 +1,5 @@
 """Webhooks on three real nodes, with receivers that are down, busy, or opt out."""
 
-from __future__ import annotations
-
 import json
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Teams with tokens and hook workers, in a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial

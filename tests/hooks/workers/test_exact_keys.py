@@ -1,7 +1,5 @@
 """What a hook on keys derives is exact, or is reported. The cluster is simulated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import asdict, dataclass

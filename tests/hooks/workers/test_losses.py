@@ -1,7 +1,5 @@
 """Only an event that keeps killing its workers fails for it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

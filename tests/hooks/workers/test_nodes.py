@@ -1,7 +1,5 @@
 """A handler moves between the nodes and workers, and keeps its position."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

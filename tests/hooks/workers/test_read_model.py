@@ -5,8 +5,6 @@ read less. Nor may it read less than it has just written through its client, or,
 reads, than any write that was acknowledged before the read.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from random import Random

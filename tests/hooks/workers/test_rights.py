@@ -1,7 +1,5 @@
 """What a team can do with a narrow token, and what it cannot."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

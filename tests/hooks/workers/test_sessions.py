@@ -1,7 +1,5 @@
 """Workers share a handler's events, hand them over, and are fenced."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Feed the stream of a group member from a `SmallMachine`, and read its items."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pubsub import log

@@ -3,8 +3,6 @@
 These tests run against the real group operations.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

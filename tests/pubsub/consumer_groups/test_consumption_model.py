@@ -4,8 +4,6 @@ The operations, streams and cursors are real. Only the network is left out, so t
 happen in any order.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

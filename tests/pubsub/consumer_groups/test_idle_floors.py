@@ -1,7 +1,5 @@
 """`group.advance` moves only the floors that have reached a reader's last event."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

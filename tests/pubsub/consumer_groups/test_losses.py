@@ -1,7 +1,5 @@
 """Events that retention deletes before a group has read them are counted as lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from pubsub import group_reads, groups, retention, retention_rules

@@ -1,7 +1,5 @@
 """A group's backlog counts only the events that are meant for it."""
 
-from __future__ import annotations
-
 import apsw
 import pytest
 from hypothesis import given, settings

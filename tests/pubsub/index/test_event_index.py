@@ -1,7 +1,5 @@
 """The event index returns the same results as a full scan, even when it lags or loses state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 

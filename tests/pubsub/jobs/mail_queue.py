@@ -1,7 +1,5 @@
 """A job queue with one worker in a state machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.machine import operations

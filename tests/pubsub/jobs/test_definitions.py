@@ -1,7 +1,5 @@
 """The definitions that workers register: their options, their lifetime and their limits."""
 
-from __future__ import annotations
-
 import json
 from itertools import product
 from typing import Any

@@ -1,7 +1,5 @@
 """Job queues: which jobs are dispatched, to which worker, in what order, and how they end."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

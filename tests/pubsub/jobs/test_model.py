@@ -1,7 +1,5 @@
 """Under any sequence of operations, jobs keep their invariants and eventually finish."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Moving jobs to another queue, where they keep their ids and state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Finding and counting jobs by payload and time, across queues."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

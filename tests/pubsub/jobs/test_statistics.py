@@ -1,7 +1,5 @@
 """The wait times, run times and failures that a node counts."""
 
-from __future__ import annotations
-
 from pubsub.job_statistics import INTERVAL_MS, INTERVALS, OTHERS, JobStatistics
 from tests.pubsub.jobs.mail_queue import Queue
 from tremula.limits.events import JOB_SERIES_MAX, JOB_SERIES_PER_QUEUE_MAX

@@ -1,7 +1,5 @@
 """The traceparent that a worker sends with an outcome goes into the events that it causes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

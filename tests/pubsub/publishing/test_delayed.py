@@ -1,7 +1,5 @@
 """Tests that delayed events are published once, in order and never early."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Delayed events and message ids on real processes, while the leader is killed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

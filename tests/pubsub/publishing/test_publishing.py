@@ -1,7 +1,5 @@
 """Tests for publish options: message ids, expected last revisions and schema versions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

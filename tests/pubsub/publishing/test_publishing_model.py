@@ -1,7 +1,5 @@
 """Compare publishing with options against a simple list-based model."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

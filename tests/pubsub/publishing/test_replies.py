@@ -1,7 +1,5 @@
 """Tests for request-reply in the state machine: first reply wins, deadlines and cleanup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Request and reply between processes, including a kill of the node where a client waits."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,8 +1,6 @@
 """Fixed seeds over all faults, and the same trace for the same seed in any process. .ci/run sweeps
 many more."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulation.core.world import World

@@ -1,7 +1,5 @@
 """Each fast path of the state machine has the outcome of its plain path, and a bug in it shows."""
 
-from __future__ import annotations
-
 import apsw
 import pytest
 

@@ -1,7 +1,5 @@
 """A shop with a workflow, its child, a job, a hook with calls and timers, and a webhook."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field

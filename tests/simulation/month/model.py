@@ -4,8 +4,6 @@ After each, the model knows which work has lost its function, and compares that 
 It then applies a remedy that the report names, after which nothing may be reported.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime

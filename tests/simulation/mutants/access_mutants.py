@@ -1,7 +1,5 @@
 """Bugs planted into access control. Each allows a request that must be refused."""
 
-from __future__ import annotations
-
 import pytest
 
 import cluster.core.server.admission

@@ -1,7 +1,5 @@
 """Bugs planted into consumers, delayed events, deduplication and the cap on the whole log."""
 
-from __future__ import annotations
-
 from cluster.core.machine import idempotency
 from cluster.core.server.idle_groups import IdleGroups
 from hooks.execution.reading.reader import EventReader

@@ -1,7 +1,5 @@
 """Bugs planted into the Raft core. Each removes one rule of cluster/core/raft/README.md."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Bugs planted into the comparison of stored rows."""
 
-from __future__ import annotations
-
 from cluster.core.storage.comparison import Comparisons
 from simulation.node.workloads.maintenance.damage import LIMITS
 from tests.simulation.mutants.mutant import Mutant, edit

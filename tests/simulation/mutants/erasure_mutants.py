@@ -1,7 +1,5 @@
 """Planted bugs in erasure."""
 
-from __future__ import annotations
-
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.features.erasure import journals, operations
 from cluster.features.erasure.purge import Purger

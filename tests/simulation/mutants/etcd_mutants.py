@@ -1,7 +1,5 @@
 """Planted bugs in etcd's watches and revisions."""
 
-from __future__ import annotations
-
 from cluster.core.machine.key_history import history
 from cluster.features.etcd import operations
 from cluster.features.etcd.range_index import RangeIndex

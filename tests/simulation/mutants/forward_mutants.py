@@ -1,7 +1,5 @@
 """Bugs planted into forwarding. Each breaks one guarantee."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """Bugs planted into jobs, competing groups and schedule files. Each breaks one guarantee."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Planted bugs in leases and locks, in the state machine and in the client."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Bugs that only make work wait, for no longer than a fault lasts or the recovery may take."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.server.fetching import Fetches

@@ -5,8 +5,6 @@ options, such as the workload or the kind of fault, to skip runs that cannot fin
 targets of faults are still random.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Bugs planted into the shaping and the failure policies of handlers."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.features.handlers import key_rounds

@@ -1,7 +1,5 @@
 """Bugs planted into the validation of transactions, and into their uncommitted writes."""
 
-from __future__ import annotations
-
 from cluster.core.machine import read_sets
 from cluster.core.node.timers import LeaderTimers
 from cluster.core.server.write_delays import WriteDelays

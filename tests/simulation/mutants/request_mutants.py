@@ -1,7 +1,5 @@
 """Bugs planted into request and reply. Each breaks one guarantee."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.node import timers

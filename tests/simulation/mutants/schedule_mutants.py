@@ -1,7 +1,5 @@
 """Bugs planted into schedules. Each breaks one guarantee of docs/reference/schedules.md."""
 
-from __future__ import annotations
-
 from cluster.features.schedules import admin as node_schedules
 from hooks.schedules import firing, runs, timing
 from hooks.schedules import state as schedule_state

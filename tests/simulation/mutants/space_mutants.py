@@ -1,7 +1,5 @@
 """Bugs planted into quotas and defragmentation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Every bug that is planted into the Raft core is caught within a few seeds."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

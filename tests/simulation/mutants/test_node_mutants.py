@@ -4,8 +4,6 @@ The run that last caught a bug is tried first, only to save time. With TREMULA_R
 the test updates those runs.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -1,7 +1,5 @@
 """Bugs that show only with small limits or unusual traffic, or to a check from outside."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.machine import kv, publishing

@@ -1,7 +1,5 @@
 """Bugs planted into veto rules, at least one per guarantee of docs/reference/veto-rules.md."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Bugs planted into webhooks, each of which breaks one guarantee."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.features.webhooks import admin as webhook_admin

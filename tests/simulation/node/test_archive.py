@@ -1,7 +1,5 @@
 """The archive of a run: every event once, as it was first applied, and when."""
 
-from __future__ import annotations
-
 import msgpack
 
 from pubsub.log import Batch

@@ -1,7 +1,5 @@
 """Canaries for the private parts of trio that the simulator uses, to force a review on upgrade."""
 
-from __future__ import annotations
-
 import inspect
 
 import trio

@@ -1,7 +1,5 @@
 """A blocking call stops all tasks of its host, and no others."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Simulated sessions do to a node what those of a real network do, and nothing else."""
 
-from __future__ import annotations
-
 from random import Random
 
 import trio

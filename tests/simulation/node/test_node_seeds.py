@@ -1,8 +1,6 @@
 """Whole nodes on virtual time: fixed seeds over all faults, and the same run in any process.
 .ci/run sweeps many more."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Scripted runs: regressions found by seeds, and faults that last longer than random ones."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The simulated disk under SQLite, with the real Raft log and state database on it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

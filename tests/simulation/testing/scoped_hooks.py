@@ -1,7 +1,5 @@
 """One handler of each scope."""
 
-from __future__ import annotations
-
 from tremula import HookContext, hook
 
 

@@ -1,7 +1,5 @@
 """The simulator runs asyncio code on virtual time. This module is also the hook module."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

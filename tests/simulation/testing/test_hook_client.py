@@ -1,7 +1,5 @@
 """`context.client` for handlers that run in their node's event loop."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster

@@ -1,7 +1,5 @@
 """`chaos` with the faults that last until it ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulation.node.lasting_faults import LASTING_KINDS

@@ -1,7 +1,5 @@
 """The marker `simulated_cluster`: its scopes, what overrides it, and its errors."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node's copy of a module has the test's value classes and patches. This module is copied."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, field
 from functools import cache

@@ -1,7 +1,5 @@
 """The pytest plugin for users' hooks: the bugs it finds, its messages, and its determinism."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

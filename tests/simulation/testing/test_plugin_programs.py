@@ -1,7 +1,5 @@
 """The pytest plugin's client programs: faults that make their leases expire, and lock hooks."""
 
-from __future__ import annotations
-
 import runpy
 from collections.abc import Callable
 

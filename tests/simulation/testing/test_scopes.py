@@ -1,7 +1,5 @@
 """The fixture runs handlers of every scope."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster

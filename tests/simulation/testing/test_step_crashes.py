@@ -1,7 +1,5 @@
 """`--tremula-crash-steps` finds what is not safe to repeat. This module is also the hook module."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """`Cluster.advance`: timers fire in order and on time, and live clients notice nothing."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """The generated asyncio programs, on simulated nodes with their faults."""
 
-from __future__ import annotations
-
 from functools import wraps
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """The blocking client under gunicorn and uWSGI, with TLS."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

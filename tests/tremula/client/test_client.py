@@ -1,7 +1,5 @@
 """The Python client against real ports on loopback: its interface, concurrent use and limits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Each kind of client, in its own process, while real nodes and connections fail."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

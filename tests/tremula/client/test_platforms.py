@@ -1,7 +1,5 @@
 """The client installs and runs on macOS and Windows, as far as Linux can show that."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """Conversion to and from CloudEvents, checked against the public `cloudevents` package."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """Cursor behaviour, by example and against a simple model of one partition."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The batches of a writer, and the updates that a reader derives from them."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

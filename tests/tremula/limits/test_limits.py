@@ -1,7 +1,5 @@
 """Check that the reference lists every fixed limit with its value."""
 
-from __future__ import annotations
-
 import re
 from pkgutil import resolve_name
 from types import ModuleType

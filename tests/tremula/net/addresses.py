@@ -1,7 +1,5 @@
 """Resolve names to chosen loopback addresses, whose servers may not respond."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Connecting to a name with several addresses, some of which do not respond."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import subprocess

@@ -3,8 +3,6 @@
 tests/cluster/core/net/test_net.py tests silence detection.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

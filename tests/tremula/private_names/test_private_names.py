@@ -1,7 +1,5 @@
 """A private name of asyncio or trio that is missing or has changed is reported at load time."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """The tuple encoding: its stored form, its order, and subspaces."""
 
-from __future__ import annotations
-
 import re
 from enum import IntEnum, StrEnum
 from typing import Any

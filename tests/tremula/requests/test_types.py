@@ -1,7 +1,5 @@
 """The types of the request table match what a real node accepts and returns."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

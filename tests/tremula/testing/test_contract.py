@@ -1,7 +1,5 @@
 """`FakeCluster` and a real node pass the same tests, so that they cannot drift apart."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`FakeCluster` records effects, runs jobs on request, and refuses unsupported requests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Lossless reading and writing of JSON."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

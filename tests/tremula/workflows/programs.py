@@ -5,8 +5,6 @@
 This also works with release 0.4 on the path.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import inspect

@@ -1,7 +1,5 @@
 """Task groups, `gather`, timeouts and cancellation: a replay sees what the first attempt saw."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

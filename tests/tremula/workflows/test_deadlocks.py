@@ -1,7 +1,5 @@
 """A child that could never start fails at once."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.tremula.workflows.workers import LONG, fails, suspended, working

@@ -1,7 +1,5 @@
 """`run.call` on a simulated node. The generated programs check it under faults."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

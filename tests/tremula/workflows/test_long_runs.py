@@ -1,7 +1,5 @@
 """Ids, deploys, retries, time and status of runs, on a real node."""
 
-from __future__ import annotations
-
 import itertools
 from datetime import timedelta
 from functools import partial

@@ -1,7 +1,5 @@
 """The tasks that an asyncio workflow has stopped waiting for."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

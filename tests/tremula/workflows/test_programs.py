@@ -1,7 +1,5 @@
 """Generated programs on a real node do what the model in simulation/workflows/ allows."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

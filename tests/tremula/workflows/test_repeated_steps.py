@@ -1,7 +1,5 @@
 """A step knows that it may have run before. This module is also the hook module."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

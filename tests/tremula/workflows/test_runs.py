@@ -1,7 +1,5 @@
 """Workflow functions on a real node, in worker programs and in its handler host."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Steps are transactions, in each kind of workflow and worker."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

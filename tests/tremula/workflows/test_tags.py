@@ -1,7 +1,5 @@
 """`run.add_tags`, in workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

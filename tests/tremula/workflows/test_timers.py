@@ -1,7 +1,5 @@
 """The timers of asyncio and trio wake a suspended run, and a replay does not wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from functools import partial

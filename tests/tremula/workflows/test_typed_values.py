@@ -1,7 +1,5 @@
 """The types of the inputs and results of runs, on a real node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal

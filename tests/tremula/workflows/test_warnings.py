@@ -1,7 +1,5 @@
 """A function that skips work, or ignores a cancellation, is reported."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 

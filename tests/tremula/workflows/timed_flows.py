@@ -1,7 +1,5 @@
 """Workflows that use the timers of asyncio and trio. Each form returns whether its timer won."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Run workflow functions in a worker, and wait for their runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

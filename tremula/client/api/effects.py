@@ -1,7 +1,5 @@
 """The effects of `tremula.effects`, raising what a client raises; programs know `tremula`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The client's methods that read and write keys."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Any, TypeVar, Unpack, overload
 

@@ -1,7 +1,5 @@
 """The result types of the client. They are named tuples, so they can also be unpacked."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from tremula.events.decoded import Event as Event

@@ -4,8 +4,6 @@ What to do after a failed attempt depends only on whether the request is safe to
 an earlier attempt may have been applied. This module does not use connections or time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from enum import Enum

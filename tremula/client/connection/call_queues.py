@@ -10,8 +10,6 @@ numbers are in use. The queues are sent in this order:
     mutations    new writes
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterator

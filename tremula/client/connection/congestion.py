@@ -8,8 +8,6 @@ one, and grows with each result until it is lifted. And *shedding* fails a queue
 sending it, once too little of its timeout is left to get a response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 from typing import Final

@@ -6,8 +6,6 @@ attempt also dials the others, its *fallbacks*, and the first to greet gets the 
 it instead would never connect over a slow network. This module knows nothing about requests.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from math import inf

@@ -11,8 +11,6 @@ A *link* is a connection to a node. The client_id names a *session*, which outla
 is slowed down by `Congestion` when the node is overloaded. `after_error` has the retry rules.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Callable, Iterator
 from math import inf

@@ -4,8 +4,6 @@ A fork does not copy the client's thread, and the child must not use the connect
 would corrupt the parent's requests.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -11,8 +11,6 @@ is [id, status, value]. The id leads to a call in `pending`, which gets one resp
 *series*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Any, Final, Protocol

@@ -1,7 +1,5 @@
 """The timeouts and queue limits of a client, with their units and reasons."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field

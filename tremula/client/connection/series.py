@@ -5,8 +5,6 @@ requests with the same name and session, and with consecutive IDs and seqs. The 
 them individually or all at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Leave a node that stays silent after a ping, or that is slow. No I/O."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -5,8 +5,6 @@ among them. The window therefore limits the distance to the oldest unanswered se
 number in flight. It sends nothing, and never renumbers a call.
 """
 
-from __future__ import annotations
-
 from tremula.client.connection.call import ClientCall
 
 

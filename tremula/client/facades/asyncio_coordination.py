@@ -5,8 +5,6 @@ leases. `_begin` starts one of their methods there, and returns a future. The cl
 those futures, and make sure that a cancelled task still releases what it has acquired.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any, Self

@@ -4,8 +4,6 @@ A method that only makes requests is awaited directly, on the caller's loop. If 
 None, it runs in the client's background trio thread, the portal.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import wraps

@@ -6,8 +6,6 @@ A facade is a proxy that offers an object of the trio client to blocking code or
 base.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import TracebackType
 from typing import Generic, Self, TypeVar

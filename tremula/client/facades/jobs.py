@@ -4,8 +4,6 @@
 can run a coroutine in that thread.
 """
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Any, Self
 

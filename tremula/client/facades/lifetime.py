@@ -8,8 +8,6 @@ A forked child opens its own connections, so a client opened before gunicorn sta
 works in each of them. Processes are told apart by their *depth*, a count that grows with each fork.
 """
 
-from __future__ import annotations
-
 import atexit
 import threading
 import warnings

@@ -13,8 +13,6 @@ lock for ever. So an acquisition exists before it starts, and every path that ra
 Releasing it twice does no harm.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

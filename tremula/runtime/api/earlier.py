@@ -1,7 +1,5 @@
 """What an attempt must know about the uncommitted effects of earlier events (docs/adr/0081)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 

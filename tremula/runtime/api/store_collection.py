@@ -5,8 +5,6 @@ those keys, as it does for `client.collection`. This module reads and writes the
 attempt's `Store`, so that they commit together with the event or job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar

@@ -7,8 +7,6 @@ user's middleware, and adds the transaction of `context.store` to the outcome's 
 that commit with it). The subclasses hold what differs between hooks and jobs.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress

@@ -8,8 +8,6 @@ The process that runs the hook uses `outcome_of` and `refusal_of`. The client us
 `decode_result`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from types import NoneType

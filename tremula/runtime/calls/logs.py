@@ -6,8 +6,6 @@ hook's name to each record. It also passes the text to `context.job.report`, whi
 attempt's own log.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Middleware: code that wraps each attempt in this process."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections import OrderedDict

@@ -10,8 +10,6 @@ supervisor in one of these forms, to which other releases may add fields:
     None               no outcome: the attempt was stopped, or has not begun
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The effect `send`: a publish that names a hook's function, so that its payload has a type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 

@@ -1,7 +1,5 @@
 """The functions that a supervisor runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 

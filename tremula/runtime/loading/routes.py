@@ -1,7 +1,5 @@
 """Check a job function before a worker routes jobs to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

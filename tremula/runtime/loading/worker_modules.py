@@ -1,7 +1,5 @@
 """Import the modules of `tremula-worker`, and select their functions."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from os.path import normpath

@@ -10,8 +10,6 @@ A worker keeps a *record*, a file of JSON lines that it and its keepers lock whi
 A free lock alone proves nothing: a copy is unlocked too, and a descendant can outlive its keeper.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

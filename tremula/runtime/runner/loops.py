@@ -5,8 +5,6 @@ a loop with `start`. Waking a loop is slow, so tasks wait in a queue, and `_is_s
 a wake-up is already on its way. If a loop fails, the process exits.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

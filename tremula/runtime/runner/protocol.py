@@ -42,8 +42,6 @@ From a runner:
      whether its sync code was interrupted]     nil means that it was stopped, or has not begun
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 from collections.abc import Collection, Mapping, Sequence

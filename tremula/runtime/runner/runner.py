@@ -18,8 +18,6 @@ call, and where it may fork and set signal handlers. Others run in `Threads`, an
 threads of `loops`.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import resource

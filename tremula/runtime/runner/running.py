@@ -8,8 +8,6 @@ Both requests come as messages, and also through the `Board` in shared memory, b
 is busy with a sync function may not read its socket. The properties here check both.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Generator
 from contextvars import Context

@@ -17,8 +17,6 @@ The exception is a call in a shared process that obeys the stop, and leaves noth
 is *stuck* if all that remains of it is a thread that cannot be stopped.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -10,8 +10,6 @@ for ordinary jobs), `_isolated` (those for jobs that were present at a crash), a
 that are being replaced because sync code was interrupted there).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -5,8 +5,6 @@ its descendants on request, or when a job's lease ends without a renewal. It sen
 "started PID" and "exited STATUS", which `_reports` keeps by their first word.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import time

@@ -10,8 +10,6 @@ certain. A process in which sync code was interrupted is *tainted*: it finishes 
 replaced.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Hashable
 from math import inf

@@ -1,7 +1,5 @@
 """A supervised worker's settings, and the options that it shares with Django's worker command."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

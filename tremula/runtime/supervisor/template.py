@@ -7,8 +7,6 @@ rarely waits for an import. A *preloading* template imports the code itself, and
 `template_main` is the other side.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

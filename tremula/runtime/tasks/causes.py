@@ -8,8 +8,6 @@ hook or job that writes. A request carries them in its trace, which is the list 
 causation_id, hops, traceparent, namespace, source].
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ lose its queue when the process is killed. So the process only chooses a span's 
 span to its supervisor when it ends. If the user's code has set up an SDK, that gets the spans.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

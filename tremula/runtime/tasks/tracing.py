@@ -8,8 +8,6 @@ started here, so work without a traceparent has no spans.
 Spans have names and numbers as attributes, but never keys, values, URLs or error messages.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext

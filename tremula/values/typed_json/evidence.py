@@ -5,8 +5,6 @@ A *running* column, like 1, 2, 3 or "Step 1", "Step 2", may have been assigned a
 identifies nothing alone. Nothing here runs users' code.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable

@@ -9,8 +9,6 @@ A record loses its number if a function constructs it. tracing.py then looks for
 If its values do not show that, it stays unpaired.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any

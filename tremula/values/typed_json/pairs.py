@@ -1,7 +1,5 @@
 """The result of pairing.py: which JSON object belongs to which record of a tree."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tremula.values.typed_json.shapes import Shape

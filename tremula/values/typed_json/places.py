@@ -5,8 +5,6 @@ and a `Part` for each step. The chain gives a path like `value.items[2]`. Its *a
 classes that the annotations allow there, of which a union has several.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

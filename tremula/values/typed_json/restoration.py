@@ -7,8 +7,6 @@ It is recognized by its identity in the first case. In the second, it is matched
 key, or in a list by equal content.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from typing import Any, NamedTuple

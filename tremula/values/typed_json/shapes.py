@@ -5,8 +5,6 @@ has up to three kinds of names: the one that pydantic writes, those that it read
 Python, under which it was stored before it got an alias. `Shape.locate` accepts all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from functools import cached_property, lru_cache

@@ -5,8 +5,6 @@ are compared with its stored objects (evidence.py). The rest are compared across
 the record around them, because the function may have moved them from one to another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal

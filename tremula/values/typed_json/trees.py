@@ -1,7 +1,5 @@
 """Take snapshots of the records and containers in a value, and compare them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ unknown fields of each *record* (a dataclass or a model) as it is constructed, b
 around it can move it. Before a write, restoration.py decides which record gets which of them.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping

@@ -8,8 +8,6 @@ methods that set one, and the clock from which a function may compute a deadline
 Calls from other code pass through.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

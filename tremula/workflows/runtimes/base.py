@@ -8,8 +8,6 @@ tasks and set timeouts, and a replay has to repeat what those did. So it also le
 inspect the function's tasks, and list and fire its timers.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future

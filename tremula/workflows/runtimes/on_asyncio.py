@@ -11,8 +11,6 @@ scheduler. This module supplies three things that asyncio lacks:
   recorded and replayed. Timers inside steps and other calls of the run are ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future

@@ -13,8 +13,6 @@ needs three things here:
   lifted when the supervisor ends, so that the worker can always stop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress

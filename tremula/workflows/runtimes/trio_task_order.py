@@ -9,8 +9,6 @@ time the task resumes, `_drive` waits for its turn, runs it up to its next await
 turn on. A round ends when all tasks that were ready at its start have had a turn.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import types

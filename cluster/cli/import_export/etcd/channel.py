@@ -4,8 +4,6 @@ etcd's JSON gateway would be simpler, but it can be switched off and it refuses 
 users. httpcore speaks HTTP/2, but drops the trailers in which gRPC reports errors.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping
 from typing import Final

@@ -1,8 +1,6 @@
 """The keys and leases of an etcd at one revision, kept in a temporary database until they are
 checked and written."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import aclosing
 from typing import Final, NamedTuple

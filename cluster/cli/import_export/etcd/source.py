@@ -1,7 +1,5 @@
 """Read from the etcd that is imported. Nothing here writes to it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Write a snapshot of an etcd to the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final
 

@@ -7,8 +7,6 @@ The client repeats the request, and the node, which has now caught up, checks it
 What a fingerprint covers is part of the entry format: all nodes must compute the same number.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ passes to `token:NAME#N`, which nobody can sign in as, or is deleted. A new tabl
 to a principal, or charges one, must be in `MachinePlugin.owner_columns`. Pure code.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.core.machine.access import quota_table, tickets

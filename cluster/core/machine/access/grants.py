@@ -11,8 +11,6 @@ that starts inside a prefix but extends beyond it is denied. The functions are p
 can be checked by brute force.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property, lru_cache

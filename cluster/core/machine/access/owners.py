@@ -1,7 +1,5 @@
 """Decide who may replace a definition that a principal has deployed. Pure code."""
 
-from __future__ import annotations
-
 import apsw
 
 from cluster.core.machine.access import state as access_state

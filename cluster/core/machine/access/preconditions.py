@@ -13,8 +13,6 @@ views for each request.
 What a view returns is part of the entry format: add a view instead of changing one. Pure code.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable
 from functools import cache

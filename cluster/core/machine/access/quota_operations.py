@@ -5,8 +5,6 @@ argument of `access.create` and `access.change`. The functions here split it off
 arguments to state.py, and store it. `identity` is the id inside a token, or None for a certificate.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.machine.access import former_tokens, quota_table

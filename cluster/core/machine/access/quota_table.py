@@ -6,8 +6,6 @@ cluster still writes in that name, as it does for a schedule. A day ends at 00:0
 cluster's clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 

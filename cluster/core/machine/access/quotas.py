@@ -9,8 +9,6 @@ Quotas are part of the replicated state, so they hold across nodes, failovers an
 that gets its session's stored result never comes here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

@@ -4,8 +4,6 @@ A certificate is revoked by its public key, so the revocation also covers its ea
 renewals. For the same reason a revocation never expires (docs/adr/0042-certificates.md).
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

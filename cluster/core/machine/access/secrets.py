@@ -9,8 +9,6 @@ stores only the SHA-256 of the secret, which is sufficient for an unguessable se
 This module must not generate random bytes or store a secret.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha256
 from string import ascii_lowercase, ascii_uppercase, digits

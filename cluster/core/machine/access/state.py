@@ -10,8 +10,6 @@ deleted after a while. A certificate's row is kept, because without it the certi
 default role for certificates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
 from hmac import compare_digest

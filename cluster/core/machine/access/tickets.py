@@ -7,8 +7,6 @@ has no grants of its own. It records how its requester authenticated, and each u
 rights from that again (docs/adr/0036-stream-tickets.md). The replicated state has only its hash.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import apsw

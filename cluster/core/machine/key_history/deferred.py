@@ -6,8 +6,6 @@ before it commits the entry or applies the next one. The committed state is ther
 if they had been written at once. Until then, queries find them through an SQL function.
 """
 
-from __future__ import annotations
-
 import weakref
 from math import inf
 from typing import Final

@@ -18,8 +18,6 @@ For example, an etcd transaction that puts `a` and `b` may get the native revisi
 two rows with the shared revision 7, which hold the previous values of `a` and `b`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple, Protocol
 
 import apsw

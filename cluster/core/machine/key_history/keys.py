@@ -4,8 +4,6 @@ An empty end means the key alone, and an end of one NUL means no end. Stored key
 bound need not be: the end of the prefix `¿` is not.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tremula.limits.keys import KEY_BYTES_MAX

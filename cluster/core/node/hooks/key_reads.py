@@ -1,7 +1,5 @@
 """Serve the reads of hooks' stores, on this node and in its workers (docs/adr/0117)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

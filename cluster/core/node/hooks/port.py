@@ -6,8 +6,6 @@ in-process client. It also owns the handlers' life cycle: `run` loads their code
 them once the node has a state, and `stop` lets running attempts finish.
 """
 
-from __future__ import annotations
-
 from collections import ChainMap, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

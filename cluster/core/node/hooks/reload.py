@@ -9,8 +9,6 @@ Files are polled by their *stamp*, which is metadata from `stat`. Only if a stam
 digests of their contents compared.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial

@@ -5,8 +5,6 @@ registry then reads the stored values. A handler's *lag* is the unfinished event
 group, plus the unfinished jobs that it has submitted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial

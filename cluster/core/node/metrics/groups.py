@@ -9,8 +9,6 @@ There may be thousands of webhooks, whose groups *sleep* while they have no even
 after all other groups, which are called *resident*. A *floor* is a group's position in the log.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from heapq import nlargest

@@ -4,8 +4,6 @@ To bound the labels, handlers after the first `HANDLERS_SHOWN_MAX` are combined 
 `(others)`. Cluster-wide counts of a handler are metrics of its consumer group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final

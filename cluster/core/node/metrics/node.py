@@ -1,7 +1,5 @@
 """Connect the sampled metrics to the node's components, which are read at each scrape."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 

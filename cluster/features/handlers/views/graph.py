@@ -5,8 +5,6 @@ key prefix, a hook, a queue, a workflow or a signal. A `Tally` counts the events
 vertex or an edge.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable

@@ -10,8 +10,6 @@ An *addressed* event, such as a call or a redelivery, goes to one group only. Th
 what the caller may not read. story_jobs.py adds the key's runs and jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache, partial
 from typing import Any, Final

@@ -4,8 +4,6 @@ A job whose content is redacted for the caller matches only by its number. Hidde
 no limit, because a cut result would reveal them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from itertools import islice

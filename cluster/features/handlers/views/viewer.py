@@ -1,7 +1,5 @@
 """What the caller of a view may see."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ No definition says that a job function is a workflow, so it counts as one once i
 journal, or has got a signal.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 

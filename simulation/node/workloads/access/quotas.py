@@ -3,8 +3,6 @@
 `simulation/node/models/quotas.py` checks each of its operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from random import Random

@@ -8,8 +8,6 @@ A node checks permissions and veto rules when a request arrives, but the request
 after its commit. A *narrow* token is one with only the few permissions in `GRANTS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import Final

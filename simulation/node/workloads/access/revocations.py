@@ -4,8 +4,6 @@ Once a revocation is acknowledged, no later request with that key succeeds at an
 holder's new key works.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Final

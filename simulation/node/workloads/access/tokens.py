@@ -6,8 +6,6 @@ Once a revocation is acknowledged, no later request with the token succeeds at a
 A stream ticket allows its pattern and nothing else, and ends with its token or its lifetime.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from functools import partial
 from random import Random

@@ -14,8 +14,6 @@ request at that point. The `@hook` and `@job` functions run on the nodes, as the
 writers that the rules must exempt.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple

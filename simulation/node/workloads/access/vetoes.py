@@ -14,8 +14,6 @@ and got the response. At the end, `Vetoes.check` computes the state of the rules
 and checks each request against the states in its interval.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Awaitable, Sequence

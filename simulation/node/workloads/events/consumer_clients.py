@@ -6,8 +6,6 @@ group each member owns some partitions, and in a *competing* group members lease
 numbers in the plans only give each group's clients their own simulated hosts.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Sequence
 from random import Random

@@ -6,8 +6,6 @@ of a key follow the order of its events. A delivery (an event under a token) goe
 only, and a redelivery has a higher token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from random import Random

@@ -8,8 +8,6 @@ A delay counts real elapsed time, as a key's TTL does (see the workload `ttl`). 
 time refers to the cluster's wall clock.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field

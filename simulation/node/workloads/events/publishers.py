@@ -10,8 +10,6 @@ A *submission* is one atomic request with the events that it should create. subm
 those with the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Any

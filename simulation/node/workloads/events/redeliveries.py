@@ -5,8 +5,6 @@ or postponing it. This module only generates the requests. The reference model i
 `models/competing.py` checks the result of each one.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, Final
 

@@ -13,8 +13,6 @@ arrive. At the end, `Replays.check` compares the requests with the cluster's lis
 that list with the records in the log.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

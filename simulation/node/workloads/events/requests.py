@@ -12,8 +12,6 @@ send. All of them note what they saw in the request's `RequestRecord` (a `questi
 `check` finds each request's winning reply, and verifies that only it was accepted and returned.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

@@ -9,8 +9,6 @@ Retention must keep the events that a *protected* consumer group has not complet
 with the run's *archive*, which has every event that was ever applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from random import Random
 from typing import NamedTuple

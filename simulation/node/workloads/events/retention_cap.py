@@ -8,8 +8,6 @@ that a *protected* group still needs, and reports that with a `CAPPED` event. Re
 bounded steps (*slices*).
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 from typing import Any, Final

@@ -4,8 +4,6 @@ They must see every event once and in order, or be notified of the events that r
 before they were read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

@@ -4,8 +4,6 @@ A viewer gets exactly the events of its key, in order, whether it follows the en
 starts far behind it. It gets none that was published after its token was revoked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field

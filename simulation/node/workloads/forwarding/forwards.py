@@ -11,8 +11,6 @@ copy, the key at which to resume. An event's *path* lists the clusters that it h
 The remote cluster is named `elsewhere`, and nothing that came from there may be sent back.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from random import Random

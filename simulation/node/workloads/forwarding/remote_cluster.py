@@ -7,8 +7,6 @@ key here that holds the last revision it has forwarded. Each of its transactions
 advances that key, so that a repeated transaction has no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Any, Final, NamedTuple, TypeVar

@@ -4,8 +4,6 @@ Each event ends in exactly one way: its effects are applied, it is skipped, or i
 because its effects were refused.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from random import Random

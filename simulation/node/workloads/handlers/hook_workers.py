@@ -7,8 +7,6 @@ it takes no new attempts and finishes those that it has. The handler follows the
 workloads, and publishes each one's revision as its effect.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from random import Random

@@ -4,8 +4,6 @@ Each event of its pattern is handled at least once, in order per key, by one nod
 effect and its execution report are in the log exactly once.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from random import Random

@@ -9,8 +9,6 @@ and publishes `[revision, old value, new value]` for each change. A *resync* run
 which must overlap no other attempt, and then another pass. All chains begin again at that reset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import count
 from random import Random

@@ -8,8 +8,6 @@ which says whether the handlers succeed, fail or hang. The *probe* is a series o
 faults, for which upper bounds on waiting can be checked.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from random import Random

@@ -12,8 +12,6 @@ node's ownership of a partition.
 finally that the log has the right outcome for every event.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Mapping

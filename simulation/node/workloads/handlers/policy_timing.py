@@ -7,8 +7,6 @@ The workload in policies.py publishes the probe and records the calls. `seen_s[r
 when a node first applied an event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any, Final

@@ -20,8 +20,6 @@ Three races are rare among random programs, so each run ends by provoking them: 
 deadline, conditional writes compete, and a program conflicts after later ones of its key have run.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ A handler with scope `node` gets each event on every node. One with scope `leade
 Raft leader.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

@@ -8,8 +8,6 @@ save overhead. A fencing token stands for one node's ownership of a partition. E
 says how the handler behaves.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from random import Random

@@ -4,8 +4,6 @@ A pause or a cut lasts about as long as the worker's lease, so that the lease so
 survives and sometimes expires. The worker then has to find a node again by itself.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from itertools import count

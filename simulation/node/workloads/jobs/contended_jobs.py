@@ -5,8 +5,6 @@ cancels, reschedules or promotes some of them. Every job must end, and only a ca
 its number. No number is drawn twice, no job draws two, and the conflict queues end up empty.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from random import Random

@@ -4,8 +4,6 @@ The job is submitted together with the event's completion. So for each write of 
 one submission and one effect of the job, in order per key.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress

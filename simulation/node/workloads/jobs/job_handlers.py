@@ -7,8 +7,6 @@ count against it. `models/attempts.py` checks what the workers reported about ea
 Each job's payload is its *plan*: for how many ticks the function works, and how it ends.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from random import Random

@@ -5,8 +5,6 @@ such event, and a dead or cancelled job has none. Jobs with the same key run in 
 and a unique key is released as soon as its job finishes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from random import Random

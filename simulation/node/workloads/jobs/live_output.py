@@ -8,8 +8,6 @@ A follower must end with the job's state, the run's last status, and exactly the
 each step. After a gap, it must have the end of that text. An earlier lease can write nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import count
 from random import Random

@@ -6,8 +6,6 @@ client library would not send. This module only generates them, and the referenc
 options]`. It is *held* while its key, its concurrency key or its rate blocks it.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, Final
 

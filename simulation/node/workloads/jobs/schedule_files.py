@@ -10,8 +10,6 @@ which it fires. If `world.has_operator`, nodes are also removed along with their
 checks do not apply.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from random import Random

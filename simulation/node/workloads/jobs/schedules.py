@@ -12,8 +12,6 @@ for their jobs. It checks only the responses, such as the stored options and the
 Operations that no client may send, such as premature firings, are proposed inside the leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime

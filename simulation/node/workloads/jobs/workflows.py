@@ -5,8 +5,6 @@ observed of its run. The client sends what each case needs next: its start, a si
 or a retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Final

@@ -9,8 +9,6 @@ row, previous row, ...]`, and a row starts with the key, the value, the create a
 the version. The result of an `etcd.` request starts with the revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random

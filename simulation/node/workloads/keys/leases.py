@@ -8,8 +8,6 @@ must not count against it. A *probe* is a scenario that runs after the faults, b
 limits hold only in a healthy cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from random import Random

@@ -8,8 +8,6 @@ token still holds the lock. A *probe* is a scenario that runs after the faults, 
 limits hold only in a healthy cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Production clients write unique values to registers and read them, which must be linearizable."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

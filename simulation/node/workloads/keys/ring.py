@@ -4,8 +4,6 @@ After any number of swaps, the keys still form one cycle. Every page that a read
 the state at the revision in the response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple

@@ -6,8 +6,6 @@ unoptimized code. `apply` also checks after each committed operation that the st
 their events.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -9,8 +9,6 @@ name is also the value that it writes. In the history, `guarded` operations are 
 compared keys. A `txn` returns `[whether the comparisons held, the results of that branch]`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@ In the data of a write event, item 2 is the key's version, and item 4 is its exp
 The data of an expiry event starts with the revision and version of that write, and the expiry time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from random import Random
 from typing import Any

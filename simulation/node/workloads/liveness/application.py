@@ -1,7 +1,5 @@
 """The hook and the job that serve the probes, on the nodes or in workers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 

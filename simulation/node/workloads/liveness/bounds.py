@@ -3,8 +3,6 @@
 Each allowance is a sum of the product's default timeouts. If a run exceeds one, fix the product.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from cluster.core.node.timers import IDLE_POLL_INTERVAL_S

@@ -4,8 +4,6 @@ The starts and ends of attempts are recorded here, outside the cluster. Without 
 them may run concurrently, and a short pause may repeat nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from random import Random

@@ -7,8 +7,6 @@ overloaded key still serves most of what it can, and conflicts cost only a few r
 A trouble of kind `x` is the method `_x`. The last part of a topic says how the hook behaves.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from random import Random

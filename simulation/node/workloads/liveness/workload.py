@@ -7,8 +7,6 @@ when a subscription gets that. So a probe sees only what a user sees.
 One client starts on each node. It knows all nodes, and has the default options.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -5,8 +5,6 @@ then it would serve wrong data, which would fail the other workloads' checks. So
 pages in the middle of large values that no client reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Final

@@ -3,8 +3,6 @@
 It needs no checks of its own: the states of all nodes must stay equal, and nothing may be lost.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

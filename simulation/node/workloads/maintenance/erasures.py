@@ -7,8 +7,6 @@ An *erasure* removes a key's old values, or the payload of an event or a run, fr
 `erasure.start` takes either a key, or `None` and a revision.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from random import Random

@@ -4,8 +4,6 @@ The operator completes one procedure at a time, as the runbooks describe: a vote
 disk is lost is removed before its successor is added.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

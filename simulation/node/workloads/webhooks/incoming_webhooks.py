@@ -13,8 +13,6 @@ genuine one, and checks the response against the log. A hook replies to most of 
 want a reply. The cluster is *healthy* once the faults are over and all nodes follow one leader.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import logging

@@ -14,8 +14,6 @@ that webhook's model (webhook_model.py).
 feature, such as the breaker or the delivery history. A broken guarantee raises Violation.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

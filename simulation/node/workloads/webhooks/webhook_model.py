@@ -8,8 +8,6 @@ The owner (webhook_owner.py) adds a `Version` for each definition that it reques
 or, if it was resent, the revision of that resend.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

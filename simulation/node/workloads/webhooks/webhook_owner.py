@@ -8,8 +8,6 @@ A request with an unknown outcome (`Outcome.INFO`) may still take effect later. 
 the checks that it could disturb, or continues with a new webhook whose name has an `x` appended.
 """
 
-from __future__ import annotations
-
 import math
 from base64 import b64encode
 from collections import Counter

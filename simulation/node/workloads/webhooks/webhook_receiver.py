@@ -5,8 +5,6 @@ a `Receiver` directly. A receiver is slow, fails at random, and sometimes gives 
 a verification challenge. It always fails a *poisoned* event, whose payload names the status.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """How the senders of incoming webhooks write and sign requests, independently of the gateway."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from hashlib import sha256

@@ -9,8 +9,6 @@ checks those at the end. The cluster is *healthy* once the faults are over and a
 leader.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """Run commands on a pseudo-terminal, and find the control characters in their output."""
 
-from __future__ import annotations
-
 import io
 import os
 import pty

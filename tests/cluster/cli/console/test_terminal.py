@@ -1,7 +1,5 @@
 """No control character that a client has stored reaches a terminal. Pipes get the exact bytes."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -4,8 +4,6 @@ The tests that need those tools are skipped if a tool is missing. Kubernetes and
 `./dev programs`, and the others from the PATH.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

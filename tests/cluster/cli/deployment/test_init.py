@@ -1,7 +1,5 @@
 """`cluster init` writes valid files for any spelling of a host, and never overwrites one."""
 
-from __future__ import annotations
-
 import stat
 import subprocess
 from pathlib import Path

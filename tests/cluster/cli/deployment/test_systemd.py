@@ -1,7 +1,5 @@
 """A node reports to systemd's socket, which its children cannot find."""
 
-from __future__ import annotations
-
 import io
 import signal
 import socket

@@ -1,7 +1,5 @@
 """From an installed wheel, an empty directory becomes a TLS cluster with a verified backup."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

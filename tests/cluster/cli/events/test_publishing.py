@@ -1,7 +1,5 @@
 """`cluster pub | topic | delayed` and patterns that can never match, against a real node."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.cli.console.output import Output

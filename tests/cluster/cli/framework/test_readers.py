@@ -1,7 +1,5 @@
 """Commands read all of their input, or refuse it and name the limit."""
 
-from __future__ import annotations
-
 import array
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Parsing and formatting of times, durations and log positions."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime
 

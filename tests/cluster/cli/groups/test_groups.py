@@ -1,7 +1,5 @@
 """`cluster group ...` against a real node."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

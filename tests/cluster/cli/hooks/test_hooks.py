@@ -1,7 +1,5 @@
 """`cluster hook ...` and `--wait-for` against a real node with handlers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

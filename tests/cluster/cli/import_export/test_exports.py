@@ -1,7 +1,5 @@
 """Parsing the exports of Consul and etcd. The samples follow Consul 1.7.3 and etcd 3.4.16."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests for parsing import files as editors, spreadsheets, databases and `jq` write them."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

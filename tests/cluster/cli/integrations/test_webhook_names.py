@@ -1,7 +1,5 @@
 """Commands accept a webhook's name, and warn about an address that will be blocked."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

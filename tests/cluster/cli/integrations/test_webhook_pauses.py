@@ -1,7 +1,5 @@
 """The pause that a receiver requests is shown with its cause and its end, and commands end it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Webhooks from the command line, against a real node and a local receiver."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

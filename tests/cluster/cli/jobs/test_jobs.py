@@ -1,7 +1,5 @@
 """Jobs and queues from the command line, against a real node."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

@@ -1,7 +1,5 @@
 """The text of `cluster workflow show`, for runs that would take days on a real node."""
 
-from __future__ import annotations
-
 import re
 from contextlib import redirect_stderr, redirect_stdout
 from io import TextIOWrapper

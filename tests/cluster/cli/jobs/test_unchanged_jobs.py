@@ -1,7 +1,5 @@
 """Commands say why they leave a job as it is, and name the children that continue."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How `cluster doctor` compares the responses of several nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Importing a crontab again, against a real node whose handlers may be out of date."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

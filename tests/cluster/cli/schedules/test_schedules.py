@@ -1,7 +1,5 @@
 """Schedules from the command line, against a real node."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

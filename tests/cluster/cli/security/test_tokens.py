@@ -1,7 +1,5 @@
 """Tokens and roles from the command line and from programs, against a real node."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.machine.access.secrets import parse_token

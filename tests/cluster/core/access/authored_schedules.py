@@ -1,7 +1,5 @@
 """Define a schedule in the name of a given author."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.harness.entries import Driver

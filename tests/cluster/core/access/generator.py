@@ -4,8 +4,6 @@ The generator never sends a secret, so none can come back as an echo. It reads t
 ids and fencing tokens, which a caller could guess.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, Final

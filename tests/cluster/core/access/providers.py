@@ -1,7 +1,5 @@
 """An OpenID Connect provider on loopback, and signed tokens for tests."""
 
-from __future__ import annotations
-
 import io
 import json
 import time

@@ -4,8 +4,6 @@ Narrow tokens have grants for names that begin with `shop`. Everything else belo
 its data contains `SECRET`. Many of the shop's names have the vault's state behind them.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests for the audit events that record who changed the cluster's configuration."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.machine import operations

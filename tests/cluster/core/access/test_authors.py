@@ -1,7 +1,5 @@
 """Tests that schedules and webhooks act for their author, and that clients cannot imitate them."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.access.author_findings import orphan_findings

@@ -1,7 +1,5 @@
 """Veto rules and grants hold against races and reused names, on real nodes."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 

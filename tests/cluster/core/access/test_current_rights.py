@@ -1,7 +1,5 @@
 """Permissions are checked against the state that serves a request, not the state on arrival."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Tests for fetching and caching keys, against a provider on loopback."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for validating JWTs from an identity provider."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json

@@ -4,8 +4,6 @@
 seeds.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from pprint import pformat

@@ -1,7 +1,5 @@
 """Tests that the redaction tables are complete, and for errors that the two-tenant tests miss."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

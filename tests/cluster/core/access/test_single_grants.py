@@ -1,7 +1,5 @@
 """Each documented grant is enough for its whole task, and a missing grant is reported."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

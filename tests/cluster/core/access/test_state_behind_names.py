@@ -1,7 +1,5 @@
 """Examples of what narrow grants refuse, redact and still allow in a cluster with two tenants."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the `doctor` findings about tokens that expire soon."""
 
-from __future__ import annotations
-
 from cluster.core.access.author_findings import FINDINGS_MAX
 from cluster.core.node.token_findings import expiry_findings
 from tests.harness.entries import Driver

@@ -1,7 +1,5 @@
 """Tests for the limits on the cost of applying one request, which blocks every node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

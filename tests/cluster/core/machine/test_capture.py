@@ -1,7 +1,5 @@
 """Tests for capture rules, which control by key prefix how much of a value the log stores."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from pathlib import Path
 from typing import Any

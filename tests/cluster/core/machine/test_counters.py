@@ -1,7 +1,5 @@
 """Tests for the operation `increment`, on its own and as an item."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `each`, which logs several requests as one operation but applies them separately."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

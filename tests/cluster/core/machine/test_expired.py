@@ -1,7 +1,5 @@
 """Tests that a key is invisible from the first entry whose clock reaches its expiry time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for version 1 entries, which the first release wrote just after it started."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cluster.core.machine import operations

@@ -1,7 +1,5 @@
 """The records of idempotency keys in the state machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

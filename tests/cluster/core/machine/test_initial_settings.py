@@ -1,7 +1,5 @@
 """`cluster.initialize` changes only a new cluster, and only once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

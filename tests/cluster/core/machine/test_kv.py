@@ -1,7 +1,5 @@
 """Tests for the key-value store's operations, input validation and reads."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `leader_elected` during overlapping elections, with the real Raft core and machine."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

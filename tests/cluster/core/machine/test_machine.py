@@ -1,7 +1,5 @@
 """Tests that the state machine is deterministic, total, atomic per entry and crash-safe."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from pathlib import Path

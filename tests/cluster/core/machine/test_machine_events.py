@@ -1,7 +1,5 @@
 """Tests for how the state machine applies cluster entries and handler effects."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

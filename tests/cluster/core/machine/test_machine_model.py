@@ -1,7 +1,5 @@
 """Compare the state machine with a simple model made of a dictionary and a list of events."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from operator import eq, ge, gt, le, lt, ne

@@ -1,7 +1,5 @@
 """Tests for encoding and decoding operations and log entries, including malformed input."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

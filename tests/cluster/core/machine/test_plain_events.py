@@ -1,7 +1,5 @@
 """Events of the most common shape are published together, with the results of single ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

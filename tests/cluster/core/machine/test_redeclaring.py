@@ -1,7 +1,5 @@
 """Programs declare what they need at every start. An identical definition changes nothing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the retry window: a request applies once, however often and in any order it arrives."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the `state.db` file: corruption detection, durability and backups."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

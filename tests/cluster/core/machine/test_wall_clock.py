@@ -1,7 +1,5 @@
 """Tests that wall clock corrections keep TTLs and delays intact and displayed times correct."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cluster.core.machine import kv_table, operations

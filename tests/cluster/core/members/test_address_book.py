@@ -1,7 +1,5 @@
 """Tests for the address book, which holds the addresses that nodes advertise."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.members.address_book import ADDRESSES_MAX, AddressBook

@@ -1,7 +1,5 @@
 """Tests for membership and leadership changes, which any node accepts and the leader makes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Tests for bootstrap: all initial members agree on one cluster, and none forms a second one."""
 
-from __future__ import annotations
-
 from cluster.core.members.bootstrap import Bootstrap, ClusterIdentity
 from cluster.core.raft.peers import Hello
 

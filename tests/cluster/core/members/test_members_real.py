@@ -1,7 +1,5 @@
 """Membership changes on a running cluster, and the errors for nodes that may not join."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

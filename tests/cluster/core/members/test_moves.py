@@ -1,7 +1,5 @@
 """When members change their addresses, the others find them without an operator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for when the leader reports a member as unreachable or healthy."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

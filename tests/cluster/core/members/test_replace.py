@@ -1,7 +1,5 @@
 """Adding, replacing and stopping members with the commands that an operator uses."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

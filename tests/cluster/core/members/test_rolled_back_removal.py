@@ -1,7 +1,5 @@
 """A removal that a new leader rolls back gives the name back to the member's data directory."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster

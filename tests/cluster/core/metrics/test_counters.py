@@ -1,7 +1,5 @@
 """Tests for counters that report repeated problems at a limited rate."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

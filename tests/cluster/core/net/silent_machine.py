@@ -3,8 +3,6 @@
 It prints one word for each observation, in order.
 """
 
-from __future__ import annotations
-
 import subprocess
 
 import trio

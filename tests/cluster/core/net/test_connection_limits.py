@@ -1,7 +1,5 @@
 """The limits on connections: high enough for Kubernetes, and reported when they are reached."""
 
-from __future__ import annotations
-
 import json
 import resource
 import socket

@@ -1,7 +1,5 @@
 """A node with more clients than its file descriptor limit allows."""
 
-from __future__ import annotations
-
 import resource
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """On every port, a peer that uses another protocol is disconnected and counted in a metric."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Byte sessions over real loopback sockets, plain and with TLS."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

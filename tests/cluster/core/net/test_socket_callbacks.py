@@ -1,7 +1,5 @@
 """`receive_while` behaves the same with socket callbacks and without them, on real sockets."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Tests for how a node starts child processes."""
 
-from __future__ import annotations
-
 import io
 import os
 import resource

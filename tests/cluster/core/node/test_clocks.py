@@ -1,7 +1,5 @@
 """Tests for how a leader detects and corrects clock skew."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

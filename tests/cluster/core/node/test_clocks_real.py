@@ -1,7 +1,5 @@
 """A node whose clock is an hour off, as a follower and as the leader."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node starts, monitors and restarts its gateway, and is not affected by its failures."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

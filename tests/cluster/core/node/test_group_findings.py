@@ -1,7 +1,5 @@
 """Tests for `doctor` findings about groups that are stuck or hold back retention."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

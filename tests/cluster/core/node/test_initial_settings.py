@@ -1,7 +1,5 @@
 """No node serves without the `[initial]` settings, however the first start is interrupted."""
 
-from __future__ import annotations
-
 import re
 from random import Random
 

@@ -1,7 +1,5 @@
 """A node learns the outcome of its own request, although responses outlast an attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain, repeat
 from math import inf

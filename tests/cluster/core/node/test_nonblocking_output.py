@@ -1,7 +1,5 @@
 """Tests for a node's output when it has no reader or cannot be stored."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A paused node resumes after the cluster has continued without it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

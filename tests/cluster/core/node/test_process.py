@@ -1,7 +1,5 @@
 """Tests for a node's process tuning, each run in a subprocess."""
 
-from __future__ import annotations
-
 import ast
 import os
 import platform

@@ -1,7 +1,5 @@
 """`/readyz` lets an operator do a rolling restart safely."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

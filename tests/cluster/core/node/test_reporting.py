@@ -1,7 +1,5 @@
 """Tests that a node's reports are logged exactly once, even if the first attempts fail."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from random import Random

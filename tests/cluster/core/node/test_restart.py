@@ -1,7 +1,5 @@
 """Nodes stop and restart without losing or duplicating an acknowledged write."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

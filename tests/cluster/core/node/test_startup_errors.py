@@ -1,7 +1,5 @@
 """Tests that a startup failure names the key, and exits with 2 unless it is temporary."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Stopping a node while its handlers are busy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

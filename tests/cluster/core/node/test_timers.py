@@ -1,7 +1,5 @@
 """Tests that the leader proposes time-driven operations only when they are due."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

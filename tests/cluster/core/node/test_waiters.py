@@ -1,7 +1,5 @@
 """What keeps a follower from applying in batches, and which entries notify which components."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

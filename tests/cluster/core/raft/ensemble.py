@@ -5,8 +5,6 @@ Links are FIFO sessions. A message is sent when its node steps, and arrives when
 `settle` or `deliver`. Every message passes through msgpack and `messages.check`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """A scripted cluster in which one peer needs a snapshot to catch up."""
 
-from __future__ import annotations
-
 from cluster.core.raft.core import Bounds
 from tests.cluster.core.raft.ensemble import Ensemble
 

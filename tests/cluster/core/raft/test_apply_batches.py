@@ -1,7 +1,5 @@
 """When a follower applies its committed entries, in a scripted cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.raft.core import Core

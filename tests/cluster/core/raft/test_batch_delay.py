@@ -1,7 +1,5 @@
 """The leader's short delay for batching proposals: when it helps, and what it costs otherwise."""
 
-from __future__ import annotations
-
 from random import Random
 from statistics import mean
 

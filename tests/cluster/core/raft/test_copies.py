@@ -1,7 +1,5 @@
 """A node that starts from a copy of its data directory, which may be out of date."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 

@@ -1,7 +1,5 @@
 """The Raft core in a scripted cluster: what it sends and when, and leader stability."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.machine import operations

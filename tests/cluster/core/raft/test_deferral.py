@@ -1,7 +1,5 @@
 """In a stream of entries, peers that the majority does not need get several at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from unittest.mock import patch
 

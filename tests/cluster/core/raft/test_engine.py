@@ -1,7 +1,5 @@
 """The loop that drives a Raft node: when it wakes, and how it measures stalls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The cluster recovers quickly once the network heals, whatever the fault was."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import permutations
 from random import Random

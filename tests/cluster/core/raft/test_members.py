@@ -1,7 +1,5 @@
 """Membership changes and leadership transfers in a scripted cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.raft.leader import CATCH_UP_ENTRIES_MAX

@@ -1,7 +1,5 @@
 """How and when followers learn of a commit, in a scripted cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.raft.leader import COMMIT_NOTICE_S, STREAM_S

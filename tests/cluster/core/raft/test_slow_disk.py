@@ -1,7 +1,5 @@
 """A slow disk slows the cluster; it does not unseat the leader."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import permutations
 from random import Random

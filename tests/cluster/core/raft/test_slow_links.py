@@ -1,7 +1,5 @@
 """A message that takes longer than an election timeout to arrive costs no leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.core.raft.ensemble import TIMING, Ensemble, ensemble_with_leader, hold

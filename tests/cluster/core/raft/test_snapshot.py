@@ -1,7 +1,5 @@
 """Sending a snapshot to a peer, with chunks that are lost, repeated, corrupted or unnecessary."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

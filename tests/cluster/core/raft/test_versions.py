@@ -1,7 +1,5 @@
 """Entries of a new version are written only once every member can apply them."""
 
-from __future__ import annotations
-
 import copy
 
 import msgpack

@@ -1,7 +1,5 @@
 """A hook, a forwarding handler and commands that connect to nodes with TLS."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from trio.to_thread import run_sync as in_thread

@@ -1,7 +1,5 @@
 """Turning off the admin rights of client certificates, on real nodes with TLS."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AbstractAsyncContextManager
 from functools import partial

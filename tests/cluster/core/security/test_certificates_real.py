@@ -1,7 +1,5 @@
 """Revocation and reloading on the ports and the child processes of real nodes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import ssl

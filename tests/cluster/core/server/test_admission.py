@@ -1,7 +1,5 @@
 """Tests for authentication and the permission check at the client port."""
 
-from __future__ import annotations
-
 import gc
 from typing import Any
 

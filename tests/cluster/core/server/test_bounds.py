@@ -1,7 +1,5 @@
 """Tests for the client port's limits, protocol violations, disconnects and shutdown."""
 
-from __future__ import annotations
-
 import os
 import resource
 from typing import Any

@@ -1,7 +1,5 @@
 """A cluster that becomes slower under load still takes all the writes that it can carry."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import permutations

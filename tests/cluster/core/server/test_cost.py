@@ -1,7 +1,5 @@
 """Requests that would hold every node for long are refused before they reach the log."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

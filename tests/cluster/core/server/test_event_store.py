@@ -1,7 +1,5 @@
 """Event store requests: their arguments and responses, with and without an index."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

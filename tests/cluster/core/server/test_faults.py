@@ -1,7 +1,5 @@
 """Tests that a bug in a request handler fails only that request, and the node keeps running."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Wire-level tests for consumer groups at the client port, as a third-party client uses them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

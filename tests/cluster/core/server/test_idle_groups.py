@@ -1,7 +1,5 @@
 """Idle members of consumer groups cost nothing, and miss nothing."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

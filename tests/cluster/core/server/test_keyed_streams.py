@@ -1,7 +1,5 @@
 """Tests for subscriptions to one key: what they deliver, and what they read for it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Clients that send more than a node can apply, on an in-memory network with a mock clock."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests for requests at the client port, over loopback with the real state machine and no Raft."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

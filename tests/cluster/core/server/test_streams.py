@@ -1,7 +1,5 @@
 """Tests for subscriptions at the client port: order, credits, positions and slow readers."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A read that runs in a thread ends when nobody waits for it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from threading import Event

@@ -1,7 +1,5 @@
 """Tests for a connection that tickets share, at the client port."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from math import inf

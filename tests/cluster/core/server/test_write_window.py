@@ -1,7 +1,5 @@
 """The write window under a load that always has a queue."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.server.write_window import BYTES_MAX, BYTES_MIN, DELAY_S, AdaptiveWindow

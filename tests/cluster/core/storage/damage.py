@@ -1,7 +1,5 @@
 """Corrupt a file of a real node, and wait until the node has caught up."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import apsw

@@ -1,7 +1,5 @@
 """The storage of one member on a real data directory, without a node."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

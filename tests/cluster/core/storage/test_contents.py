@@ -1,7 +1,5 @@
 """The hash of the stored rows: equal for equal rows, and different after any change."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

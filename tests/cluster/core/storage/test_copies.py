@@ -1,7 +1,5 @@
 """What a node does when it starts on a copy of its data directory."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

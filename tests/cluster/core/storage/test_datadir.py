@@ -1,7 +1,5 @@
 """Tests for the data directory: its identity, and detection of data loss and corruption."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator

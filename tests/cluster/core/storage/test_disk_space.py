@@ -1,7 +1,5 @@
 """How a node reacts to low disk space on itself and on other nodes."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from pathlib import Path

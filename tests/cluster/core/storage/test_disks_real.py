@@ -1,8 +1,6 @@
 """Corrupt, rolled-back and full disks: the node stops or does not vote, and the cluster
 continues."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import ExitStack, closing
 from functools import partial

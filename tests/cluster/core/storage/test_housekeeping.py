@@ -1,7 +1,5 @@
 """Log compaction never passes the durable state, and keeps half the limit and what peers need."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

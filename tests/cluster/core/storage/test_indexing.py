@@ -1,7 +1,5 @@
 """The task that maintains a node's event index, and the index file."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

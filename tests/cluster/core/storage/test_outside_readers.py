@@ -1,7 +1,5 @@
 """Another program keeps a query open on a database of a running node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for recovering a new cluster from a copy of one node's data directory."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """`cluster node recover` after the loss of a majority, by the steps of
 docs/runbooks/quorum-lost.md."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

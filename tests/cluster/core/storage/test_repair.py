@@ -1,7 +1,5 @@
 """Whole nodes find a lost write by comparing their rows, and a repair costs no quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

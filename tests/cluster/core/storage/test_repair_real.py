@@ -1,7 +1,5 @@
 """Damage to a state costs neither the quorum nor the last node that can serve."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

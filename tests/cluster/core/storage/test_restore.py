@@ -1,7 +1,5 @@
 """Restore a backup into a data directory: what comes back, and what is never reused."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real nodes whose fsync is delayed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for a node's durable state: checkpoints, and creating and installing snapshots."""
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

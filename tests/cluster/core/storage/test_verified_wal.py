@@ -1,7 +1,5 @@
 """Damage in `state.db-wal` or in a snapshot is never read, copied or given a new checksum."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

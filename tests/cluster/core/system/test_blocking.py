@@ -1,7 +1,5 @@
 """Tests for running blocking work in threads."""
 
-from __future__ import annotations
-
 import threading
 
 import trio

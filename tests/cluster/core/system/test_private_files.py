@@ -1,7 +1,5 @@
 """Tests that data, keys and exports are accessible only to their owner, whatever the umask."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Back up and restore a real node with the command line."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

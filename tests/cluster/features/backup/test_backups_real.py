@@ -1,7 +1,5 @@
 """Backups of real nodes: under load, on a schedule, and when a node, client or disk fails."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """What readers, receivers and other clusters see after a restore of real nodes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Search the data directories of real nodes for a secret."""
 
-from __future__ import annotations
-
 from tests.runbooks.site import Site
 
 SECRET = "correct-horse-battery"

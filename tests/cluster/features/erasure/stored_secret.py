@@ -1,7 +1,5 @@
 """Spread a secret through a state machine, erase it, and search the tables for it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.features.erasure import table

@@ -1,7 +1,5 @@
 """Erasure in the state machine."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

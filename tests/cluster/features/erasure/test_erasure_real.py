@@ -1,7 +1,5 @@
 """Erasure on real nodes whose handlers have copied and quoted the secret."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A run that a secret's write has started, on a real node with narrow workers of both releases."""
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """A fake node that keeps the key history, which etcd's requests need."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

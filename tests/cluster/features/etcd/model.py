@@ -1,7 +1,5 @@
 """A plain model of etcd's store, which keeps a copy of all keys for each revision."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.machine.key_history.history import KeyValue

@@ -1,7 +1,5 @@
 """Random native and etcd requests give the results, the past and the changes of a plain model."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 from typing import Any

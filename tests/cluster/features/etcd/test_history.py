@@ -1,7 +1,5 @@
 """The key history in the state machine: its switch, its bounds, erasure and raised revisions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

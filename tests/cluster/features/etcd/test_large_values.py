@@ -1,7 +1,5 @@
 """A node copies large replaced values into the key history over many ticks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The index of key ranges, compared with a scan of all ranges."""
 
-from __future__ import annotations
-
 from itertools import product
 from random import Random
 

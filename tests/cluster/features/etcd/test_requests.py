@@ -1,7 +1,5 @@
 """etcd's requests at the client port: pages, grants, veto rules, quotas and the disk reserve."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

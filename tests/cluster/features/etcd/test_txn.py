@@ -1,7 +1,5 @@
 """What `etcd.txn` rejects, and how it is weighed."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

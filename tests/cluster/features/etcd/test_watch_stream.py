@@ -1,7 +1,5 @@
 """etcd watches between a node's client port and their client: cost, memory, limits and grants."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

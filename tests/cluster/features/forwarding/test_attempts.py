@@ -1,7 +1,5 @@
 """Single attempts of a forwarding handler."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Two real clusters that forward to each other, while nodes on both sides are killed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

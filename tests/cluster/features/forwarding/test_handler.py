@@ -1,7 +1,5 @@
 """Tests for the clients that a node uses to forward to another cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Handlers crash at random points. Planted bugs show that each rule of the plan is necessary.
 """
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

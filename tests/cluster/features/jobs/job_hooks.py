@@ -1,7 +1,5 @@
 """Handlers for tests of jobs on nodes."""
 
-from __future__ import annotations
-
 import trio
 
 from tremula.effects import Effect, put

@@ -1,7 +1,5 @@
 """A month of finished runs, as clients of a simulated cluster see it."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """The jobs of a worker that has ended or is suspected continue before their lease ends."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Job handlers on simulated nodes under faults."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for running jobs on a real node, with Python handlers and shell commands."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

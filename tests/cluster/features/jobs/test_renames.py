@@ -1,7 +1,5 @@
 """Jobs follow their function to another name or queue, and back."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finished jobs and runs stay for their `keep`, and the oldest lose their details to a limit."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

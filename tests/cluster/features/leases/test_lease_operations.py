@@ -1,7 +1,5 @@
 """Leases in the state machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Leases at the client port: grants, veto rules, and what older clients read."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Live output in the state machine: epochs, fencing, following, retention and erasure."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Live output on a real node: grants, tickets, quotas, other readers and the command line."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for a backfill that takes several operations."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.features.schedules import admin

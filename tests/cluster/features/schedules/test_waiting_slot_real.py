@@ -1,7 +1,5 @@
 """Commands on a real node keep a slot that waits for its jitter."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

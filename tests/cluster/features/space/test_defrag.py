@@ -1,7 +1,5 @@
 """Tests for `cluster defrag` on real processes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A defragmentation that fails stops its node only if the state itself cannot be written."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

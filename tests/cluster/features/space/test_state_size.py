@@ -1,7 +1,5 @@
 """The size of the state is announced before it exceeds what is supported."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests for `cluster usage`, and the warning about events that nothing removes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Which jobs are reported because no worker will run them, and what finding them costs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

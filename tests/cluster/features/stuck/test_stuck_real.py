@@ -1,7 +1,5 @@
 """A real node shows the same report wherever an operator looks."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from functools import partial

@@ -1,7 +1,5 @@
 """A support bundle of a real node that has a marked secret in every place that can hold one."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

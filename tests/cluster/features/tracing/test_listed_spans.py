@@ -1,7 +1,5 @@
 """Each span that the reference lists is exported, for code on a node and in a worker."""
 
-from __future__ import annotations
-
 import re
 from contextlib import ExitStack
 from pathlib import Path

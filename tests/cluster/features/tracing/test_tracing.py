@@ -1,7 +1,5 @@
 """One trace follows a traceparent through three real nodes, and reaches an OTLP receiver."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

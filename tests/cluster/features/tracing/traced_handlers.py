@@ -1,7 +1,5 @@
 """A chain of handlers for the tracing tests. Run as a program, it is a client with its own SDK."""
 
-from __future__ import annotations
-
 import sys
 
 from tremula import Effect, HookContext, Job, hook, job, open_client, publish, submit

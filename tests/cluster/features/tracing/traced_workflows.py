@@ -1,7 +1,5 @@
 """A hook that starts a workflow, for a node or a worker. The variable PLACE names its queue."""
 
-from __future__ import annotations
-
 import os
 
 from opentelemetry import trace  # as many libraries do, although the program may have no SDK

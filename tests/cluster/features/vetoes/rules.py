@@ -1,7 +1,5 @@
 """Define veto rules on a fake node, with sample values that they accept and refuse."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hooks.configuration.vetoes import parse_veto

@@ -1,7 +1,5 @@
 """Send requests to a node whose state is behind its log."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.core.machine.operations import pack

@@ -1,7 +1,5 @@
 """Tests for veto rules applied to the effects that consumers commit with their acks."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

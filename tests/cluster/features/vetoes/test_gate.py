@@ -1,7 +1,5 @@
 """Tests that veto rules at the client port cover every write path and delay nothing else."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that veto rules see the value that an increment writes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for rules that read a key's state when the key is changed twice in a row."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

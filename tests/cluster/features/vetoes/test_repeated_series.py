@@ -1,7 +1,5 @@
 """A series that is sent again, with a verdict that is outdated when it is applied."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

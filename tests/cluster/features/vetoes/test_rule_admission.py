@@ -1,7 +1,5 @@
 """Writes that wait for the code of a rule take no space in the write window."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that every node refuses requests and replies that violate a topic's JSON Schema."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.machine.access import secrets

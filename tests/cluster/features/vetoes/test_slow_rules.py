@@ -1,7 +1,5 @@
 """Requests whose rules take long: other clients are served meanwhile, and the bounds hold."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

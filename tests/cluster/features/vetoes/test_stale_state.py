@@ -1,7 +1,5 @@
 """Verdicts of a node whose state is behind the log: a refusal is as linearizable as a success."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

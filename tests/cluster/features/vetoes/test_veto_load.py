@@ -1,7 +1,5 @@
 """Costly rules on real nodes: the verdict is correct, and other clients are served meanwhile."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

@@ -1,8 +1,6 @@
 """Veto rules on real nodes: through every interface, and with the handler host stopped or
 killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

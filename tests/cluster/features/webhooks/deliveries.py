@@ -1,7 +1,5 @@
 """Let real nodes send webhooks to loopback, and wait for the deliveries."""
 
-from __future__ import annotations
-
 from tests.harness.servers.receiver import Received, Receiver
 from tests.harness.waiting import until
 

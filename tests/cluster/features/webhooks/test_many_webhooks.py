@@ -1,7 +1,5 @@
 """Lists and metrics of a cluster with more webhooks than a page or the labels can hold."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A token for one owner's webhooks manages those, and learns nothing about any other."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler

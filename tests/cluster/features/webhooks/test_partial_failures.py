@@ -1,7 +1,5 @@
 """Tests that a webhook request that fails after its first commit reports a partial result."""
 
-from __future__ import annotations
-
 import pytest
 from trio.lowlevel import checkpoint
 

@@ -1,7 +1,5 @@
 """Webhooks fall asleep and wake on real nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Webhooks stored in a real cluster, with test receivers on loopback."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

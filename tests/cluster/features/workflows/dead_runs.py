@@ -1,7 +1,5 @@
 """Act as the worker of a run that starts a child and dies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

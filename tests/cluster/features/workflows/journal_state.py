@@ -1,7 +1,5 @@
 """Query the workflow tables of a state machine, and finish their background work."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.features.workflows import background

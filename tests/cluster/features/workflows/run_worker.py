@@ -1,7 +1,5 @@
 """Act as the worker of a run, directly on a state machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.cluster.features.workflows.journal_state import select

@@ -1,7 +1,5 @@
 """A run's call in the state machine: it commits if, and only if, its entry completes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The marks and the rule of a run's cleanup in the state machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Workflows in the state machine: races, paging, limits, retention and erasure."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

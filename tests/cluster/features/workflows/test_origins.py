@@ -1,7 +1,5 @@
 """The origins of runs in the state machine: forgery, release 0.4's runs, and erasure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

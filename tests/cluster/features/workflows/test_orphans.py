@@ -1,7 +1,5 @@
 """`job.cancel` with `children` reaches every job below a dead run, and no other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.features.workflows import previews

@@ -1,7 +1,5 @@
 """`workflow.tag`, on a state machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

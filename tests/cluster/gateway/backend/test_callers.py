@@ -1,7 +1,5 @@
 """The gateway's client for each token: opening, caching and eviction."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Coroutine

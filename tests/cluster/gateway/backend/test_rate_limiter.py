@@ -1,7 +1,5 @@
 """Unit tests for per-caller rate and concurrency limits, without a network or a clock."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Sessions of the guest's clients, whose sockets the host's event loop watches."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable

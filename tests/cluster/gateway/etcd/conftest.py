@@ -1,7 +1,5 @@
 """The fixture for a node with an etcd port."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

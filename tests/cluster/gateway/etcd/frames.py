@@ -1,7 +1,5 @@
 """Build the HTTP/2 frames of a gRPC call by hand."""
 
-from __future__ import annotations
-
 from jh2.hpack import Encoder, NeverIndexedHeaderTuple
 
 from benchmarks.peers.grpc_wire import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame

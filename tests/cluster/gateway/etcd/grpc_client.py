@@ -1,7 +1,5 @@
 """A small blocking gRPC client that shows every status, and can misbehave."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections import defaultdict

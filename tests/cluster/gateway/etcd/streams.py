@@ -1,7 +1,5 @@
 """A streaming gRPC call for tests."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -1,7 +1,5 @@
 """TLS, client certificates and tokens on the etcd port, with a node in its own process."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from datetime import UTC, datetime

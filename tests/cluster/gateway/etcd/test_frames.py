@@ -1,7 +1,5 @@
 """The rules of RFC 9113, with frames that no client library would write this way."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """The gRPC transport, with clients that send bad input, cancel calls or do not read."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

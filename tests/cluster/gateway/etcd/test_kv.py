@@ -1,7 +1,5 @@
 """The KV service and the small services, through gRPC and JSON."""
 
-from __future__ import annotations
-
 import json
 import threading
 from base64 import b64encode

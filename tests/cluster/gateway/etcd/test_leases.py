@@ -1,7 +1,5 @@
 """etcd's Lease service on the native leases."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Alarms, hashes and the advice for unsupported methods, on one node."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.gateway.etcd import messages as pb

@@ -1,7 +1,5 @@
 """The etcd port's configuration, and its process while nodes fail and stop."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

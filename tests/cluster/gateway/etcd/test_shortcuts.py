@@ -1,7 +1,5 @@
 """The shortcuts for ordinary frames behave like jh2, whatever frames surround them."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

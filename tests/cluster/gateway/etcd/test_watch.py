@@ -1,7 +1,5 @@
 """etcd's Watch service, over gRPC and JSON."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Watches of real nodes, while processes die and watchers stall."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import closing

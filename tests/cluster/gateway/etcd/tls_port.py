@@ -1,7 +1,5 @@
 """An etcd port with TLS, its client certificates, and calls that check access to it."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests for the gateway's listener, TLS, host names, CORS and per-caller limits."""
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl

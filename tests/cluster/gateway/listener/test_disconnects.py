@@ -1,7 +1,5 @@
 """Clients that leave before their response, as a browser does when it opens another page."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Requests on raw sockets: upgrade offers, pipelining, and bodies that never become complete."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Test the proxy configurations in docs/guides/gateway.md with real nginx and Caddy."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A port is ready only while it can serve requests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

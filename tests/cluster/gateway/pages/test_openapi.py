@@ -1,7 +1,5 @@
 """Check the OpenAPI document with third-party tools."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for how the dashboard's files are served and what they may contain."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from html import escape

@@ -1,7 +1,5 @@
 """Real responses of every operation match the OpenAPI document."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

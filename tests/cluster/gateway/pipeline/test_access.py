@@ -1,7 +1,5 @@
 """Tests for authorization over HTTP. Callers never inherit the gateway's rights."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import UTC, datetime

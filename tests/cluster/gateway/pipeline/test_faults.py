@@ -1,7 +1,5 @@
 """Tests for responses when a gateway handler fails because of a bug or after a commit."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`Idempotency-Key`: every route that changes state repeats its first response or refuses it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

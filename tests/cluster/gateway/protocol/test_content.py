@@ -1,7 +1,5 @@
 """Headers that change the meaning of a request are honoured or refused, and never ignored."""
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64encode
 

@@ -1,7 +1,5 @@
 """`If-Match` and `If-None-Match` on every route that takes them (RFC 9110, section 13)."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

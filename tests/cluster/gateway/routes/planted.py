@@ -1,7 +1,5 @@
 """Run `cluster gateway` with a planted bug that its tests must catch."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

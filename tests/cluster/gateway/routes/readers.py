@@ -1,7 +1,5 @@
 """Event stream readers on real sockets, which disconnect abruptly and resume."""
 
-from __future__ import annotations
-
 import json
 import socket
 import struct

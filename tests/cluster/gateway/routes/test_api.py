@@ -1,7 +1,5 @@
 """Tests for the HTTP API, using a gateway process in front of a real node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from http.client import HTTPConnection

@@ -1,7 +1,5 @@
 """Tests for the routes behind the dashboard's charts and deliveries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

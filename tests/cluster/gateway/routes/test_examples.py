@@ -1,7 +1,5 @@
 """Call every route with `curl` on a three-node TLS cluster, before and after a leader failure."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import ExitStack
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The routes that cancel and retry jobs say what they leave."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.features.workflows.dead_runs import dead_run

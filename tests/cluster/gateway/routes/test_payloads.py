@@ -1,7 +1,5 @@
 """Payloads and names pass through every route unchanged, or are refused at once."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for how a stream begins: its confirmation, its first position, and its key."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

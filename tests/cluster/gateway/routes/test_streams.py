@@ -1,7 +1,5 @@
 """Tests that event streams lose nothing despite slow readers, disconnects and restarts."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterator

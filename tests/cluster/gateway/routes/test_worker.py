@@ -1,7 +1,5 @@
 """Test the Node.js worker in docs/examples, which uses only HTTP."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 This needs no driver and no package other than the browser itself.
 """
 
-from __future__ import annotations
-
 import base64
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """Test helpers that drive the dashboard in a browser."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.cluster.gateway.http_client import Api

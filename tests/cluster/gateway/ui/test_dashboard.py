@@ -1,7 +1,5 @@
 """Test the dashboard in a real browser against three nodes, one of which is killed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finding jobs across queues, in a real browser, and their metrics."""
 
-from __future__ import annotations
-
 from urllib.request import urlopen
 
 import pytest

@@ -1,7 +1,5 @@
 """The waterfall of a run, in the dashboard and on a terminal, and the list of runs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

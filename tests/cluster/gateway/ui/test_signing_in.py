@@ -1,7 +1,5 @@
 """Signing in to the dashboard with a token, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.gateway.ui.dashboard import DashboardWithTokens

@@ -1,7 +1,5 @@
 """The runs and jobs of a story, through HTTP, the command line and the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

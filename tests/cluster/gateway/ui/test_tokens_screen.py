@@ -1,7 +1,5 @@
 """Tests for the dashboard's token, role and audit screens, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.gateway.ui.dashboard import Dashboard, DashboardWithTokens

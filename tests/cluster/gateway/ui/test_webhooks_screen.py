@@ -1,7 +1,5 @@
 """Tests for the dashboard's webhooks screen and customer portal, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.gateway.ui.dashboard import MARKUP, Dashboard, DashboardWithTokens

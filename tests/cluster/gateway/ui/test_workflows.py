@@ -1,7 +1,5 @@
 """Operate workflow runs through HTTP, the command line and the dashboard of one node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that each incoming webhook delivery becomes one event, over real client ports."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,8 +1,6 @@
 """Incoming webhooks with hand-written secret files, veto rules, replies, and a leader that dies
 between two deliveries."""
 
-from __future__ import annotations
-
 import hmac
 import http.client
 from collections.abc import Iterator

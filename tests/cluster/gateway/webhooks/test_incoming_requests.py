@@ -1,7 +1,5 @@
 """Requests of each sender, from the gateway's receiver to the event in the log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The gateway of a real node verifies an incoming webhook, publishes it once, and then responds."""
 
-from __future__ import annotations
-
 import hmac
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Pairs of failures in the simulator, beside all kinds of events, `after` and a worker of 0.7."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from random import Random

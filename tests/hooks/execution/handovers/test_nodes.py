@@ -1,7 +1,5 @@
 """A node that is lost or suspected holds only the keys that it may have started."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from random import Random

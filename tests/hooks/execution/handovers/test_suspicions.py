@@ -1,7 +1,5 @@
 """A wrong suspicion repeats no attempt, shortens no wait, resets no count and exceeds no rate."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """A failure or a deploy of a worker, or of its node, holds only the keys that were running."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Workers with one hook, whose events say how long they take, in a simulated cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from itertools import count

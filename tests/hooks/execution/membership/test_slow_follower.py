@@ -1,7 +1,5 @@
 """A follower that lags leaves its hooks to the other nodes until it has recovered."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager

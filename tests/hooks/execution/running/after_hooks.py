@@ -1,7 +1,5 @@
 """Two handlers of one event: the second looks for what the first one returned."""
 
-from __future__ import annotations
-
 from tremula import Effect, HookContext, hook, put
 
 

@@ -1,7 +1,5 @@
 """`after`: the effects of the handler that came first are there to be read."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster

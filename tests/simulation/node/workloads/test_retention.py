@@ -1,7 +1,5 @@
 """The checks of the `retained` workload: what a follower may miss and a rule may delete."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast

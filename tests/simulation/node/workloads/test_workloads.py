@@ -1,7 +1,5 @@
 """The workloads of keys and events: correct runs pass, and their checks find planted bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

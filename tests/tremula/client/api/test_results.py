@@ -1,7 +1,5 @@
 """The client's convenience forms: effects, prefixes, durations, and results with named fields."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -4,8 +4,6 @@ Once per tick, trio stands still until the driver has done all that it can. Shor
 never expire because the machine is busy. test_drivers.py lets the drivers do their own waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Connection settings from the environment, and tokens that are renewed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

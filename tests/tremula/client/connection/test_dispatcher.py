@@ -1,7 +1,5 @@
 """The order in which a client sends queued requests, on an in-memory network with a mock clock."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from random import Random

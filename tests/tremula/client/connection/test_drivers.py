@@ -1,7 +1,5 @@
 """The use of threads, event loops and signals by the blocking and asyncio clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -1,7 +1,5 @@
 """The Python client under faults: which requests it retries, and what each error guarantees."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for series: consecutive requests that a client sends as one message."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import msgpack

@@ -1,7 +1,5 @@
 """Clients behind a proxy that limits the rate of each connection."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

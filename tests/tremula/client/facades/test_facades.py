@@ -1,7 +1,5 @@
 """The asyncio and blocking clients, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """The lifetime of blocking and asyncio clients: after a fork, without `with`, and when dropped."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import subprocess

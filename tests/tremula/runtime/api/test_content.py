@@ -1,7 +1,5 @@
 """`content()` returns the user's own data for events, keys and jobs alike."""
 
-from __future__ import annotations
-
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor

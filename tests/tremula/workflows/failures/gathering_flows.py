@@ -1,7 +1,5 @@
 """asyncio workflows whose branches fail together. The tests replace `is_open`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Workflows whose steps declare their exceptions. The tests replace `is_repaired`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import date

@@ -1,7 +1,5 @@
 """A run that has cleaned up after an exception outside a step."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """What the retry of a dead run repeats when several of its branches have failed."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster

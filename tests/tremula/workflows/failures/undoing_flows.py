@@ -1,7 +1,5 @@
 """Workflows that clean up after a bug of their own. The tests replace `note`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Erase past values on all nodes, and follow the progress."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Unpack
 
 from tremula.client.api.requesting import Requesting, TimeoutOptions

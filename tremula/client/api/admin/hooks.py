@@ -8,8 +8,6 @@ Data that only the connected node has, such as attempts and events in flight, is
 node's name. `cluster hook explain` queries every node.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress

@@ -6,8 +6,6 @@
 docs/reference/schedules.md has the rules. Times are in milliseconds since 1970.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, Unpack

@@ -5,8 +5,6 @@
 docs/reference/configuration.md describes the settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Unpack
 

@@ -1,7 +1,5 @@
 """Apply an update to a webhook's definition, much like a JSON merge patch. Pure code, no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

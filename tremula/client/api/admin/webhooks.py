@@ -7,8 +7,6 @@
 docs/reference/webhooks.md describes them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Unpack

@@ -9,8 +9,6 @@ on the stream. They are limited by credits, counted in bytes: the node uses them
 that gets the responses to one streaming request.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 

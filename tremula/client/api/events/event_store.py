@@ -1,7 +1,5 @@
 """Client methods that read the event log: single events, queries and traces."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from typing import TypedDict, Unpack
 

@@ -1,7 +1,5 @@
 """Client methods that publish user events, now or later."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, TypedDict, Unpack
 

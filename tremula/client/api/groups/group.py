@@ -7,8 +7,6 @@ async with group.consume() as deliveries:
         ...
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Unpack

@@ -4,8 +4,6 @@ A consumer keeps its membership in a group alive. Its intake is the part that fe
 events, and sends their settlements (acks, nacks and dead letters).
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from tremula.client.api.groups.delivery import Delivery

@@ -17,8 +17,6 @@ program gets them from `next_nowait` and acks them through `settle`, and `run` s
 checkpoints.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Any, Final

@@ -6,8 +6,6 @@ key therefore stays in order, however many of its events are in flight, and no o
 module does not read the clock.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import insort
 from collections import deque

@@ -6,8 +6,6 @@ attachment. This module opens the next one whenever a node is lost, with backoff
 the refusals. To *drain* is to finish the running attempts, and take no more.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Iterable, Mapping

@@ -5,8 +5,6 @@ run, those that have ended too recently to be committed for sure, and those that
 a backoff (docs/adr/0109-handovers.md). It reports each of their events under a negative id.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from math import ceil

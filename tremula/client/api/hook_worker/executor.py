@@ -10,8 +10,6 @@ debugger. Nothing can be killed there, so:
   key wait until its code has ended, also those of another block in this process.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from bdb import BdbQuit

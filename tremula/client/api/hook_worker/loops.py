@@ -5,8 +5,6 @@ program's loop instead, where its connections are. This module chooses that loop
 and starts tasks on it from the other thread.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -9,8 +9,6 @@ A RUN may hold a *series*, which is several events to run one after another. NEX
 successes of a series, and CUT gives back the events that have not started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count

@@ -6,8 +6,6 @@ meet at three futures: `_started` (the block may begin, or must fail), `_stop` (
 ended), and `_ended` (the running attempts have finished).
 """
 
-from __future__ import annotations
-
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ jobs would run again. So `fit` takes the result out of its item, which is [job i
 "ack", result].
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tremula.client.api.groups.delivery import Waiter

@@ -1,7 +1,5 @@
 """The signals that stop a worker: SIGTERM and SIGINT."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The plain requests for leases. lease.py has the lease that renews itself."""
 
-from __future__ import annotations
-
 from typing import Any, Final, SupportsIndex, Unpack
 
 from tremula.client.api import effects

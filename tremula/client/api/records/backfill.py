@@ -9,8 +9,6 @@ therefore maintains it or is rejected, and a backfill only has to cover the olde
 is one transaction that depends on the schema too, so any number of clients may run the steps.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -5,8 +5,6 @@ await users.put(1, {"email": "ann@example.com"})
 [ann] = await users.lookup("email", "ann@example.com")
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import AsyncGenerator, Callable

@@ -1,7 +1,5 @@
 """Optimistic transactions: read keys, and write only if none of them has changed since."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, TypeVar
 

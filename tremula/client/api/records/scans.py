@@ -6,8 +6,6 @@ warning if it meets a key that was written after its first page, or finds at the
 was created behind it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final, Unpack
 

@@ -4,8 +4,6 @@ A client method that awaits nothing but its driver runs unchanged in blocking co
 and under trio.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, Protocol

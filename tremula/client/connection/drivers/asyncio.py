@@ -8,8 +8,6 @@ A client may outlive a loop, and loops in several threads may share it. Each run
 own connection. A new loop takes over that of a finished one, with its session.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

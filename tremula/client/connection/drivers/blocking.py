@@ -16,8 +16,6 @@ A signal handler can raise at any line. While a thread waits, that only ends its
 lock it may leave the engine in any state, so the next holder has the engine recover.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The requests that one caller of an engine waits for. Hot path."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final

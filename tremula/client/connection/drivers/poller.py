@@ -4,8 +4,6 @@ An engine is the client's non-blocking connection, and its `Wait` names the sock
 to wait for. Another thread ends the wait by writing to a socket pair that is polled too.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

@@ -6,8 +6,6 @@ The `Dispatcher` has the requests and their retries, and does no I/O. A *link* i
 a node has greeted. If an endpoint is slow, `_race` dials the others (the fallbacks) too.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A state machine with a token that has a daily write quota."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cluster.core.machine.access import quota_table

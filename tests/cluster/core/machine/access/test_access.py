@@ -1,7 +1,5 @@
 """Tests for tokens, certificate permissions and roles in the replicated state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The role of certificates that have no entry of their own: state machine and admission."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A new token inherits nothing from an earlier one of the same name."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.machine.access import quota_table

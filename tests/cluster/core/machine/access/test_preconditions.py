@@ -1,7 +1,5 @@
 """A request's permission check and verdict hold for the state in which it is applied."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for daily write quotas."""
 
-from __future__ import annotations
-
 import json
 from http.client import HTTPConnection
 from pathlib import Path

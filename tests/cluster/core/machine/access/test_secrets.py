@@ -1,7 +1,5 @@
 """Tests for the string format of tokens."""
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """Stream tickets in the state machine and at the client port."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Store stream tickets in the state of a test node."""
 
-from __future__ import annotations
-
 import os
 
 from cluster.core.machine.access import secrets

@@ -1,7 +1,5 @@
 """A handler that runs as a job for each event, and writes a key that names the event."""
 
-from __future__ import annotations
-
 from tremula import Effect, HookContext, hook, put
 
 

@@ -1,7 +1,5 @@
 """The configuration of real nodes that run sample_handlers.py with short leases."""
 
-from __future__ import annotations
-
 SETTINGS = """
 [raft]
 election_timeout_min_ms = 600

@@ -1,7 +1,5 @@
 """Tests for change detection and reporting when a node reloads its hooks."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for loading hooks at startup, before the node joins a cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Hooks on real nodes: faulty handlers affect nothing else, and work continues when nodes stop."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

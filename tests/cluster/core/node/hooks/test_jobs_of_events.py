@@ -1,7 +1,5 @@
 """Events that become jobs on real nodes, while leaders are killed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

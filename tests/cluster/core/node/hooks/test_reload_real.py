@@ -1,7 +1,5 @@
 """Reload hooks in real processes, by signal and by file change, without running an event twice."""
 
-from __future__ import annotations
-
 import signal
 from collections import Counter
 from pathlib import Path

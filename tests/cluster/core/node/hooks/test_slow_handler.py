@@ -5,8 +5,6 @@ takes half a second per event, one at a time on each node. Then the handler spee
 its backlog.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from itertools import count

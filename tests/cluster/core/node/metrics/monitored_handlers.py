@@ -1,7 +1,5 @@
 """Hooks, a job and a schedule, so that their metrics have series."""
 
-from __future__ import annotations
-
 from tremula import HookContext, JobContext, hook, job
 
 

@@ -4,8 +4,6 @@ An alert on a healthy cluster returns nothing, just as a misspelled one does. So
 *relaxed*: it keeps its selectors and joins, but no longer depends on the values of its series.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Tests for the backlogs that a whole node counts in a thread."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.fuzz.session import open_session

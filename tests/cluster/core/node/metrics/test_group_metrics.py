@@ -1,7 +1,5 @@
 """Tests for the consumer group metrics, which are read from the applied state."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.core.machine.machine import Machine

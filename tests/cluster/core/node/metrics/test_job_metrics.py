@@ -1,7 +1,5 @@
 """The metrics of queues, schedules and webhooks have the values of a known state."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from urllib.request import urlopen

@@ -1,7 +1,5 @@
 """The lag of groups and handlers, from the applied state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

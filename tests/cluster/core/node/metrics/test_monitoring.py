@@ -1,7 +1,5 @@
 """Check that configs/monitoring uses only metrics and labels that a node exposes."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

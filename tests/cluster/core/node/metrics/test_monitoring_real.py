@@ -1,7 +1,5 @@
 """A real Prometheus scrapes a real cluster, and evaluates each query of configs/monitoring."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

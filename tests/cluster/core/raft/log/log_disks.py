@@ -1,7 +1,5 @@
 """A common test interface for the SQLite and simulated log stores, with power losses."""
 
-from __future__ import annotations
-
 import shutil
 from abc import ABC, abstractmethod
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Raft log, tested on both `raft.db` and the simulated disk, and against a model."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

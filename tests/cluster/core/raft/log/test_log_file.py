@@ -1,7 +1,5 @@
 """The `raft.db` file: corruption detection, sweeping and disk errors."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing

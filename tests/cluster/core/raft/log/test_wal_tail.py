@@ -1,7 +1,5 @@
 """`raft.db-wal` after kill -9 or a power loss: synced data is intact, or its loss is detected."""
 
-from __future__ import annotations
-
 import shutil
 import struct
 from pathlib import Path

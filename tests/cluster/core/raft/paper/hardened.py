@@ -4,8 +4,6 @@ Every message makes a round trip through msgpack, and each delivery is one drive
 power loss: anything not committed to the log or checkpointed is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any

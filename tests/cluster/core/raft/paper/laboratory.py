@@ -7,8 +7,6 @@ advances only when the schedule says so (or by a stated cost per read). There ar
 sockets or real time.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ depends on how many messages get through (A), that number is a parameter and the
 value, because one implementation may send a burst where another sends a single message.
 """
 
-from __future__ import annotations
-
 from tests.cluster.core.raft.paper.laboratory import Crashed, Laboratory
 
 THREE = "abc"

@@ -6,8 +6,6 @@ unchanged. The journal is durable immediately, although the stock class never fs
 violations shown here is caused by lost disk writes.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import pickle
 import zlib

@@ -4,8 +4,6 @@
 planted bug removes a rule, that shows that it can detect the violation.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ after an upgrade, the defect is fixed and its rule can be removed. `test_hardene
 schedules against our core and finds no violation.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

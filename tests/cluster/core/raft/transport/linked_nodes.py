@@ -1,7 +1,5 @@
 """Run peer transports on an in-memory network, and link them to each other."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from random import Random

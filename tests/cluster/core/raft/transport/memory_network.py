@@ -1,7 +1,5 @@
 """An in-memory network for transport tests, whose sessions can be delayed in one direction."""
 
-from __future__ import annotations
-
 import ssl
 from collections import deque
 

@@ -1,8 +1,6 @@
 """Dialling peers at their configured (home) address, at other addresses, and after address
 swaps."""
 
-from __future__ import annotations
-
 import pytest
 from trio.testing import MockClock
 

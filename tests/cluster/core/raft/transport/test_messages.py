@@ -1,7 +1,5 @@
 """Validation of peer frames: any input is accepted, ignored or rejected without a crash."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """The handshake between nodes: which peers are accepted, and the codes for refusing others."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The peer transport: links of two sessions, handshakes, invalid peers and reused names."""
 
-from __future__ import annotations
-
 import msgpack
 import trio
 from trio.testing import MockClock

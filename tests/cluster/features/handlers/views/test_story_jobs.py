@@ -1,7 +1,5 @@
 """The runs and jobs of a story."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Run a scenario in the simulator. Only the public API is used, so releases can run it too."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Publishing through real client ports: options, delays and listings."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.client_cluster import client_of, cluster_of

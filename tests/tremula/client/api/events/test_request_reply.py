@@ -1,7 +1,5 @@
 """Request and reply through real client ports."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

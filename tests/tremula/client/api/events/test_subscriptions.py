@@ -1,7 +1,5 @@
 """Subscriptions of the Python client, over reconnects and with slow readers."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """The Python client's consumers in both modes: reconnects, lost sessions, handovers and closing."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """How a consumer handles late responses and acks that cannot be committed."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

@@ -3,8 +3,6 @@
 Short leases run on virtual time, because a busy machine would let them expire.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """A member of a partitioned group redelivers nacked events in order per key."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

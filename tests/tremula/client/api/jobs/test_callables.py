@@ -1,7 +1,5 @@
 """`work` completes a job only if its function ran, in the blocking, asyncio and trio clients."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Job workers: what happens to a job when its function returns, raises or hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import signal

@@ -1,7 +1,5 @@
 """Tests for submitting and consuming jobs with the trio, asyncio and blocking clients."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Workers whose connections are cut, or whose session is lost, on a fake cluster."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Collections and their indexes, against a node in this process."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

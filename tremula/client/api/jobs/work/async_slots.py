@@ -13,8 +13,6 @@ lower, and the queues of a worker share it: once it is used up, an async job kee
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Mapping
 from typing import Final, NamedTuple
 

@@ -6,8 +6,6 @@ early, the loop sets `stop_reason`, which then decides the outcome. The function
 attempt as its channel for progress and cancellation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """A thread for the sync functions of jobs and hooks."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

@@ -11,8 +11,6 @@ alone, so that another crash cannot count against other jobs. With `async_concur
 jobs need no slot while they run (async_slots.py).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing, nullcontext
