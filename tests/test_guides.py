@@ -37,7 +37,6 @@ from typer.core import TyperGroup
 
 from cluster.cli.app import app
 from cluster.cli.console.output import Output
-from cluster.cli.console.quantities import with_units
 from tests.harness.cli_node import run, running_node
 from tests.harness.paths import ROOT
 from tests.harness.previous_release import released_pages
@@ -87,7 +86,7 @@ def cluster_commands(page: str) -> Iterator[list[str]]:
 def parse(arguments: list[str]) -> None:
     """Raise the usage error of a command, if it has one, without running it."""
     command: Any = typer.main.get_group(app)
-    rest = [*with_units(arguments)]
+    rest = arguments
     while isinstance(command, TyperGroup) and not rest[0].startswith("-"):
         _, command, rest = command.resolve_command(typer.Context(command), rest)
     if rest not in (["--help"], ["--version"]):

@@ -11,7 +11,6 @@ import typer
 
 from cluster.cli.console.outcome import Exit, Failure, report
 from cluster.cli.console.output import Output
-from cluster.cli.console.quantities import with_units
 from cluster.cli.framework import coercion
 from cluster.cli.framework.lazy_commands import LazyGroup
 from cluster.core.system.terminal import protect_streams
@@ -76,7 +75,7 @@ class _Commands(LazyGroup):
     def main(self, args: Sequence[str] | None = None, *rest: Any, **extra: Any) -> Any:
         """Run one command and exit."""
         protect_streams()
-        words = [*with_units(sys.argv[1:] if args is None else args)]
+        words = list(sys.argv[1:] if args is None else args)
         options = words[: words.index("--")] if "--" in words else words
         if "--json" not in options:
             return super().main(words, *rest, **extra)

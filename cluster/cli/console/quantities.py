@@ -1,7 +1,7 @@
 """Parse and format durations, sizes and counts."""
 
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Any
 
 import typer
 
@@ -13,8 +13,6 @@ from tremula.values.units import (
     parse_seconds,
 )
 from tremula.values.units import parse_size as parse_size
-
-_OLD_OPTIONS: Final = ("--ttl-ms", "--delay-ms", "--lease-ms", "--cooldown-ms", "--backoff-ms")
 
 
 def duration_option(*names: str, help: str, **more: Any) -> Any:
@@ -33,22 +31,6 @@ def seconds_option(*names: str, help: str, **more: Any) -> Any:
     The unit is optional.
     """
     return typer.Option(*names, parser=parse_seconds, metavar="DURATION", help=help, **more)
-
-
-def with_units(words: Iterable[str]) -> Iterator[str]:
-    """Rewrite the options of earlier releases: `--ttl-ms 5000` becomes `--ttl 5000ms`."""
-    is_old = False
-    rest = iter(words)
-    for word in rest:
-        name, equals, value = word.partition("=")
-        if is_old:
-            word, is_old = _in_ms(word), False
-        elif name in _OLD_OPTIONS:
-            word = name.removesuffix("-ms") + (equals and f"={_in_ms(value)}")
-            is_old = not equals
-        yield word
-        if word == "--":
-            yield from rest
 
 
 def size_option(*names: str, help: str) -> Any:
@@ -82,7 +64,3 @@ def _duration(text: str) -> int:
 
 def _durations(text: str) -> list[int]:
     return [_duration(part.strip()) for part in text.split(",")]
-
-
-def _in_ms(numbers: str) -> str:
-    return ",".join(f"{number.strip()}ms" for number in numbers.split(","))

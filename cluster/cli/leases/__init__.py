@@ -13,7 +13,7 @@ from cluster.cli.framework.session import BreakGlass, Cli
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.api.leases.lease import UNKNOWN_LEASE, unknown_lease
-from tremula.client.api.leases.requests import TTL_MS_DEFAULT, ttl_of
+from tremula.client.api.leases.requests import TTL_MS_DEFAULT
 from tremula.client.connection.call import is_permanent
 from tremula.errors import LeaseLost, TremulaError
 from tremula.values.lease_ids import format_lease_id, parse_lease_id
@@ -40,16 +40,13 @@ async def _grant(
             parser=parse_duration, metavar="TTL", show_default=TTL_DEFAULT, help=TTL_HELP
         ),
     ] = None,
-    ttl_ms: Annotated[int | None, duration_option("--ttl", help=TTL_HELP, hidden=True)] = None,
     lease_id: Annotated[
         int | None,
         typer.Option("--id", parser=parse_lease_id, metavar="ID", help="Use this hexadecimal id."),
     ] = None,
 ) -> None:
     """Create a lease, and print its id."""
-    if ttl is not None and ttl_ms is not None:
-        raise typer.BadParameter("specify the TTL either as an argument or with --ttl")
-    ttl_ms = ttl_of(None, ttl_ms if ttl is None else ttl)
+    ttl_ms = TTL_MS_DEFAULT if ttl is None else ttl
     async with cli.client() as client:
         name = format_lease_id(await client.leases.grant(ttl_ms=ttl_ms, id=lease_id))
     cli.out.print_result(name, {"id": name, "ttl_ms": ttl_ms})

@@ -256,7 +256,7 @@ def test_a_replaced_file_is_a_new_import(endpoint: str, tmp_path: Path) -> None:
 
 def test_an_export_keeps_the_expiry_of_a_key(endpoint: str, tmp_path: Path) -> None:
     """Otherwise an expired service registration would come back permanently."""
-    run_at(endpoint, "kv", "put", "ttl/a", "up", "--ttl-ms", "3600000")
+    run_at(endpoint, "kv", "put", "ttl/a", "up", "--ttl", "1h")
     (before,) = run_at(endpoint, "kv", "list", "ttl/", "--json").json["entries"]
     file = tmp_path / "ttl.ndjson"
     run_at(endpoint, "kv", "export", "ttl/", "--file", str(file))

@@ -6,7 +6,6 @@ from datetime import datetime
 import pytest
 import typer
 
-from cluster.cli.console.quantities import with_units
 from cluster.cli.console.times import parse_time, show_time
 from cluster.cli.framework.start_position import parse_start
 
@@ -53,10 +52,3 @@ def test_a_time_has_its_day_unless_that_is_today() -> None:
     assert parse_time(show_time(old)) == old
     now = time.time_ns() // 1_000_000
     assert show_time(now) in datetime.fromtimestamp(now / 1000).isoformat(" ", "milliseconds")
-
-
-def test_options_of_earlier_releases_still_count_milliseconds() -> None:
-    """Scripts still use them. Words after -- are not rewritten."""
-    old = ["--ttl-ms", "5", "--delay-ms=7", "--backoff-ms", "1,20", "--", "--ttl-ms", "5"]
-    new = ["--ttl", "5ms", "--delay=7ms", "--backoff", "1ms,20ms", "--", "--ttl-ms", "5"]
-    assert [*with_units(old)] == new

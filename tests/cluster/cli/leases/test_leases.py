@@ -35,7 +35,7 @@ def test_lease_lifecycle(endpoint: str) -> None:
     for verb in ("show", "keep-alive", "revoke"):
         assert cluster("lease", verb, name).startswith("exit 1: error: unknown_lease")
     assert cluster("lease", "show", "xyz").startswith("exit 2")
-    assert "500" in cluster("lease", "grant", "--ttl", "499ms")
+    assert "500" in cluster("lease", "grant", "499ms")
 
 
 @pytest.mark.slow
