@@ -19,7 +19,7 @@ from benchmarks.peers.figures import benchmark, record
 from benchmarks.peers.peer_cluster import HOST
 from benchmarks.peers.targets import at_least
 from tests.harness.processes import RealCluster
-from tremula.client import Client
+from tremula.client import TrioClient
 
 BATCH_KEYS = 100
 WRITERS = 64
@@ -35,7 +35,7 @@ def batches(options: argparse.Namespace) -> Iterator[list[tuple[str, bytes]]]:
         ]
 
 
-async def fill(client: Client, etcd: EtcdCluster, options: argparse.Namespace) -> None:
+async def fill(client: TrioClient, etcd: EtcdCluster, options: argparse.Namespace) -> None:
     async def write(shared: Iterator[list[tuple[str, bytes]]]) -> None:
         for batch in shared:
             await client.batch([["put", key, value] for key, value in batch])
@@ -101,7 +101,7 @@ async def time_commands(endpoint: str, etcd: EtcdCluster, etcdctl: str, folder: 
 
 
 async def write_during(
-    client: Client, options: argparse.Namespace, wait: Callable[[], Awaitable[object]]
+    client: TrioClient, options: argparse.Namespace, wait: Callable[[], Awaitable[object]]
 ) -> dict[str, float]:
     """Overwrite random keys as fast as possible until `wait` returns."""
     latencies: list[float] = []

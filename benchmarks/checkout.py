@@ -35,7 +35,7 @@ from tests.harness.etcd.ports import JsonClient, add_etcd_ports
 from tests.harness.paths import ROOT
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
-from tremula.client import Client
+from tremula.client import TrioClient
 
 
 class Side(NamedTuple):
@@ -96,7 +96,7 @@ async def deliver_at_followers(pause_s: float, side: Side, seconds: float) -> Re
 
 
 async def repeat_at_followers(
-    action: Callable[[Client], Awaitable[object]], pause_s: float, side: Side, seconds: float
+    action: Callable[[TrioClient], Awaitable[object]], pause_s: float, side: Side, seconds: float
 ) -> Result:
     """Return the median time of an action at both followers, during a stream of writes."""
     cluster, leader = side.cluster, await side.cluster.leader()
@@ -119,7 +119,7 @@ async def repeat_at_followers(
     return 1000 * median(durations), None
 
 
-async def take_lock(client: Client) -> None:
+async def take_lock(client: TrioClient) -> None:
     async with client.lock("bench"):
         pass
 

@@ -32,7 +32,7 @@ from benchmarks.peers.rows import Row
 from benchmarks.peers.targets import Target, at_least
 from tests.harness.cleanup import run_program
 from tests.harness.processes import RealCluster
-from tremula.client import ClientOptions, open_client
+from tremula.client import ClientOptions, open_trio_client
 
 KEYS = 10_000
 WARM_UP_S = 0.5
@@ -184,7 +184,7 @@ async def our_failover_seconds(cluster: RealCluster) -> float:
 
     async def keep_putting(label: str) -> None:
         endpoint = cluster.endpoint(label)
-        async with open_client([endpoint], options=ClientOptions()) as client:
+        async with open_trio_client([endpoint], options=ClientOptions()) as client:
             await client.put("bench/probe", b"0")
             connected.append(label)
             if len(connected) == len(survivors):

@@ -12,7 +12,7 @@ import typer
 
 from benchmarks.peers.figures import benchmark, record
 from tests.harness.processes import RealCluster
-from tremula.client import Client
+from tremula.client import TrioClient
 
 RULES = """
 [hooks]
@@ -36,7 +36,7 @@ VARIANTS = {
 }
 
 
-async def load(client: Client, seconds: float, clients: int) -> int:
+async def load(client: TrioClient, seconds: float, clients: int) -> int:
     """Write concurrently for `seconds`, and return the number of writes."""
     written = 0
 

@@ -27,7 +27,7 @@ from cluster.core.storage.repairs import HISTORY
 from tests.harness.cleanup import scratch_folder
 from tests.harness.load import Load, open_load
 from tests.harness.processes import NAMES, RealCluster, RealNode
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 
 FILES: Final = {"state.db": 6, "state.db-wal": 2, "raft.db": 1, "raft.db-wal": 1}
@@ -70,7 +70,7 @@ def page_at(content: bytes, offset: int) -> bytes:
     return content[offset : offset + PAGE_BYTES].ljust(PAGE_BYTES, b"\0")
 
 
-async def overwrite_keys(client: Client, random: Random) -> None:
+async def overwrite_keys(client: TrioClient, random: Random) -> None:
     """Keep pages of all kinds changing, until cancelled."""
     while True:
         value = random.randbytes(random.randrange(random.choice(VALUE_BYTES_MAX)))
@@ -133,7 +133,7 @@ async def replace(cluster: RealCluster, node: RealNode) -> None:
     await trio.run_process(command, env=cluster.cli_environment(), capture_stdout=True)
 
 
-async def verify(cluster: RealCluster, client: Client, load: Load) -> None:
+async def verify(cluster: RealCluster, client: TrioClient, load: Load) -> None:
     """Check that every node has every acknowledged write."""
     await load.verify()
     await cluster.until_converged()

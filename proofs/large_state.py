@@ -23,7 +23,7 @@ from cluster.bench.latency import Latencies
 from tests.harness.cleanup import scratch_folder
 from tests.harness.ports import HOST
 from tests.harness.processes import RealCluster
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Overloaded, TremulaError
 
 FILLERS: Final = 4
@@ -51,7 +51,7 @@ class Proof:
         """Write half-compressible values until `state.db` has the size. Return their number."""
         keys = count()
 
-        async def write(client: Client) -> None:
+        async def write(client: TrioClient) -> None:
             while self.state_bytes("a") < size:
                 puts = [
                     ["put", f"fill/{next(keys):010}", os.urandom(value_bytes // 2).hex().encode()]
@@ -73,7 +73,7 @@ class Proof:
         latencies, errors = Latencies(), list[TremulaError]()
         is_done = trio.Event()
 
-        async def write(client: Client, key: str) -> None:
+        async def write(client: TrioClient, key: str) -> None:
             while not is_done.is_set():
                 number, began = next(self._numbers), trio.current_time()
                 try:

@@ -10,7 +10,7 @@ import trio
 
 from benchmarks.peers import etcd_messages
 from benchmarks.peers.grpc_wire import CallFailed, GrpcConnection
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 from tremula.errors import LockLost, TremulaError
 from tremula.net.address import Address
 
@@ -23,13 +23,13 @@ LOCK_TTL_S = 5
 
 
 class TremulaClient:
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: TrioClient) -> None:
         self.native = client
 
     @classmethod
     @asynccontextmanager
     async def connect(cls, address: Address) -> AsyncIterator[TremulaClient]:
-        async with open_client([address]) as client:
+        async with open_trio_client([address]) as client:
             yield cls(client)
 
     async def put(self, key: str, value: bytes = VALUE) -> None:

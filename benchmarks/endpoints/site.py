@@ -12,7 +12,7 @@ from benchmarks.peers.queues.servers import tree_cpu_seconds
 from tests.harness.processes import RealCluster
 from tests.harness.servers.endpoints import SETTINGS, for_each, number_of, serve_endpoints, url_of
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 TIMEOUT_S: Final = 300
 MEMBERS_PER_CONNECTION: Final = 50
@@ -66,7 +66,7 @@ class Site(NamedTuple):
 
     population: Population
     cluster: RealCluster
-    client: Client
+    client: TrioClient
     receiver: Receiver
     first_start_s: float  # until all nodes of the new cluster were ready
 

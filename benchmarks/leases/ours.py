@@ -10,7 +10,7 @@ import trio
 from benchmarks.compare import server_cpu_seconds
 from benchmarks.leases.connection import Lock, System
 from tests.harness.processes import RealCluster
-from tremula.client import Client
+from tremula.client import TrioClient
 
 
 @asynccontextmanager
@@ -30,7 +30,7 @@ async def _connect(cluster: RealCluster, node: str) -> AsyncIterator[TremulaConn
 class TremulaConnection:
     """Implements `Connection`."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: TrioClient) -> None:
         self._client = client
 
     async def grant(self, ttl_s: int) -> int:

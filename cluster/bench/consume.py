@@ -13,7 +13,7 @@ import trio
 
 from cluster.bench.run import Result, Stopwatch
 from cluster.bench.workload import CONSUMED, BenchPlan, Requests
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.groups.consumer import Consumer
 
 DELETE_TIMEOUT_S = 5.0
@@ -46,7 +46,7 @@ class _Progress:
             self.done.set()
 
 
-async def run_consumers(plan: BenchPlan, clients: list[Client]) -> Result:
+async def run_consumers(plan: BenchPlan, clients: list[TrioClient]) -> Result:
     """Run a consumer workload, with one group member per connection."""
     group = clients[0].group(f"bench-{token_hex(4)}")
     # The group is unprotected, so that it cannot block retention if this program crashes.
@@ -67,7 +67,7 @@ async def run_consumers(plan: BenchPlan, clients: list[Client]) -> Result:
             await group.delete()
 
 
-async def _measure(plan: BenchPlan, clients: list[Client], group: str) -> Result:
+async def _measure(plan: BenchPlan, clients: list[TrioClient], group: str) -> Result:
     progress = _Progress(plan.events)
     async with AsyncExitStack() as stack, trio.open_nursery() as nursery:
         consumers = [

@@ -27,7 +27,7 @@ from cluster.bench.latency import Latencies
 from cluster.bench.receiver import receive
 from cluster.bench.run import Meter, Result, Stopwatch
 from cluster.bench.workload import CONSUMED_KEYS, RATE_DEFAULT, SEND, SENT, BenchPlan, Requests
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.event import PublishedData
 
@@ -41,7 +41,7 @@ WARM_UP_BATCHES: Final = 4  # batches
 IN_FLIGHT: Final = 8  # concurrent batches, so that publishing is not the bottleneck
 
 
-async def run_handling(plan: BenchPlan, clients: list[Client]) -> Result:
+async def run_handling(plan: BenchPlan, clients: list[TrioClient]) -> Result:
     """Measure how many events are handled per second."""
     batches = Requests(plan, Random(0)).preload()
     # Warm up with all keys, so that every partition has an owner before timing starts.
@@ -67,7 +67,7 @@ async def run_handling(plan: BenchPlan, clients: list[Client]) -> Result:
     )
 
 
-async def _wait_until_idle(client: Client, handler: str = HANDLER) -> dict[str, int]:
+async def _wait_until_idle(client: TrioClient, handler: str = HANDLER) -> dict[str, int]:
     """Wait until the handler has no lag, and return its counters."""
     with trio.fail_after(IDLE_TIMEOUT_S):
         while True:
@@ -77,12 +77,12 @@ async def _wait_until_idle(client: Client, handler: str = HANDLER) -> dict[str, 
             await trio.sleep(POLL_S)
 
 
-async def _publish_all(clients: Sequence[Client], batches: list[tuple[str, list[Any]]]) -> int:
+async def _publish_all(clients: Sequence[TrioClient], batches: list[tuple[str, list[Any]]]) -> int:
     """Publish all batches, and return the newest revision."""
     waiting = iter(batches)
     newest = 0
 
-    async def publish(client: Client) -> None:
+    async def publish(client: TrioClient) -> None:
         nonlocal newest
         for name, args in waiting:  # the iterator is shared, so each batch is sent once
             first, count, *_ = await client.request(name, args)
@@ -154,7 +154,7 @@ class Marks:
             self.complete.set()
 
 
-async def run_reaction(plan: BenchPlan, clients: list[Client]) -> Result:
+async def run_reaction(plan: BenchPlan, clients: list[TrioClient]) -> Result:
     """Measure the latency from a write to its handler's start, or to a webhook's receiver."""
     meter = Meter()
     marks = Marks(meter)
@@ -190,7 +190,7 @@ async def run_reaction(plan: BenchPlan, clients: list[Client]) -> Result:
 
 
 async def _read(
-    reader: Client, marks: Marks, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    reader: TrioClient, marks: Marks, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
     async with reader.subscribe(SEEN) as events:
         task_status.started()
@@ -204,7 +204,7 @@ def _record_webhook(marks: Marks, head: bytes, body: bytes) -> int:
     return HTTPStatus.NO_CONTENT
 
 
-async def _write(plan: BenchPlan, writer: Client, marks: Marks, topic: str) -> None:
+async def _write(plan: BenchPlan, writer: TrioClient, marks: Marks, topic: str) -> None:
     """Publish at the plan's rate, rotating keys so that no event waits for the previous one."""
     interval = 1.0 / (plan.rate or RATE_DEFAULT)
     due = trio.current_time()

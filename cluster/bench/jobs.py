@@ -16,7 +16,7 @@ from cluster.bench.latency import Latencies
 from cluster.bench.run import Result, Stopwatch
 from cluster.bench.workload import BOTH, START, START_RATE, SUBMIT, WORK, BenchPlan
 from tremula import effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.jobs import Details, Queue
 
 JOBS_PER_REQUEST: Final = 500
@@ -35,7 +35,7 @@ class _Workers:
         self._awaited = 0
         self._reached = trio.Event()
 
-    async def work(self, client: Client, queue: str) -> None:
+    async def work(self, client: TrioClient, queue: str) -> None:
         """Claim jobs until cancelled. Requesting the next job completes the previous one."""
         async with client.jobs(queue) as jobs:
             async for _ in jobs:
@@ -52,7 +52,7 @@ class _Workers:
             await self._reached.wait()
 
 
-async def run_jobs(plan: BenchPlan, clients: list[Client]) -> Result:
+async def run_jobs(plan: BenchPlan, clients: list[TrioClient]) -> Result:
     """Run a job workload on a temporary queue."""
     queue = clients[0].queue(f"bench-{token_hex(4)}")
     await queue.define(keep_ms=0)
@@ -64,13 +64,13 @@ async def run_jobs(plan: BenchPlan, clients: list[Client]) -> Result:
             await queue.remove()
 
 
-async def _submit(plan: BenchPlan, clients: Sequence[Client], queue: Queue) -> Result:
+async def _submit(plan: BenchPlan, clients: Sequence[TrioClient], queue: Queue) -> Result:
     watch = Stopwatch()
     await _submit_all(plan, clients, queue.name)
     return watch.stop(plan)(requests=plan.events)
 
 
-async def _work(plan: BenchPlan, clients: Sequence[Client], queue: Queue) -> Result:
+async def _work(plan: BenchPlan, clients: Sequence[TrioClient], queue: Queue) -> Result:
     """Time the workers on a backlog from their first job, or for BOTH, with the submissions."""
     if plan.workload == WORK:
         await _submit_all(plan, clients, queue.name)
@@ -94,7 +94,7 @@ async def _work(plan: BenchPlan, clients: Sequence[Client], queue: Queue) -> Res
 
 
 async def _measure_start_latency(
-    plan: BenchPlan, clients: Sequence[Client], queue: Queue
+    plan: BenchPlan, clients: Sequence[TrioClient], queue: Queue
 ) -> Result:
     """Time single jobs. Submit each when it is due and the previous one has started."""
     submitter, worker = clients[:2]
@@ -123,12 +123,12 @@ async def _measure_start_latency(
     )
 
 
-async def _submit_all(plan: BenchPlan, clients: Sequence[Client], queue: str) -> None:
+async def _submit_all(plan: BenchPlan, clients: Sequence[TrioClient], queue: str) -> None:
     """Submit all of the plan's jobs, with one request in flight per connection."""
     job = effects.submit(queue, "bench", bytes(plan.value_bytes))
     left = plan.events
 
-    async def submit(client: Client) -> None:
+    async def submit(client: TrioClient) -> None:
         nonlocal left
         while left:
             count = min(left, JOBS_PER_REQUEST)

@@ -28,11 +28,11 @@ from cluster.bench.workload import (
     BenchPlan,
     Requests,
 )
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.event import VALUE_OR_PAYLOAD
 
-OpenClient = Callable[[int], AbstractAsyncContextManager[Client]]  # takes the connection number
+OpenClient = Callable[[int], AbstractAsyncContextManager[TrioClient]]  # takes the connection number
 RETRY_S = 0.01  # a slot's backoff after an error, to avoid flooding a failed cluster
 FIRST_RESULT_S = 10.0
 TICK_S = 0.001  # how often an open loop sends due requests; included in the measured latency
@@ -94,7 +94,7 @@ class Meter:
         return True
 
 
-async def run(plan: BenchPlan, clients: list[Client]) -> Result:
+async def run(plan: BenchPlan, clients: list[TrioClient]) -> Result:
     """Run a request workload and return its measurements."""
     requests = Requests(plan, Random(0))
     for name, args in requests.preload():
@@ -122,7 +122,9 @@ async def run(plan: BenchPlan, clients: list[Client]) -> Result:
     )
 
 
-async def _closed_loop(plan: BenchPlan, client: Client, requests: Requests, meter: Meter) -> None:
+async def _closed_loop(
+    plan: BenchPlan, client: TrioClient, requests: Requests, meter: Meter
+) -> None:
     """Keep `depth` requests in flight: each response starts the next request."""
     make, send = requests.request_factory(), client.request_nowait
     add = meter.latencies.add
@@ -159,7 +161,7 @@ async def _closed_loop(plan: BenchPlan, client: Client, requests: Requests, mete
 
 
 async def _open_loop(
-    plan: BenchPlan, clients: Sequence[Client], requests: Requests, meter: Meter
+    plan: BenchPlan, clients: Sequence[TrioClient], requests: Requests, meter: Meter
 ) -> None:
     """Send requests on schedule, however slow the responses. Latency counts from the due time."""
     assert plan.rate
@@ -182,7 +184,7 @@ async def _open_loop(
 
 
 async def _read(
-    plan: BenchPlan, clients: Sequence[Client], requests: Requests, meter: Meter
+    plan: BenchPlan, clients: Sequence[TrioClient], requests: Requests, meter: Meter
 ) -> None:
     """Write at a fixed rate, and measure the time from each write until its event arrives."""
     reader = clients[-1]

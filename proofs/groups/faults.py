@@ -11,7 +11,7 @@ from proofs.groups.programs import Program
 from proofs.real_data.faults import Progress
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 
 EXPIRY_TIMEOUT_S: Final = 60.0  # for a 10 s session to expire on a busy machine
@@ -26,7 +26,7 @@ class Faults:
     """The sequence of faults. Each starts when a given fraction of the input is in the log."""
 
     cluster: RealCluster
-    client: Client
+    client: TrioClient
     publishers: list[Program]
     partitioned: list[Program]
     competing: list[Program]

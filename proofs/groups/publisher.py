@@ -16,7 +16,7 @@ import trio
 
 from proofs.groups.lines import TOPIC
 from proofs.groups.reach import client_from_settings
-from tremula.client import Client
+from tremula.client import TrioClient
 
 TIMEOUT_MS: Final = 120_000  # far longer than an election or a restart
 
@@ -24,7 +24,7 @@ TIMEOUT_MS: Final = 120_000  # far longer than an election or a restart
 class Publisher:
     """Publishes each file in order, with an optional rate limit."""
 
-    def __init__(self, client: Client, batch: int, per_second: float | None) -> None:
+    def __init__(self, client: TrioClient, batch: int, per_second: float | None) -> None:
         self.events = 0
         self.batches = 0
         self.longest_wait_s = 0.0

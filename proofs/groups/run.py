@@ -32,7 +32,7 @@ from proofs.reporting.bars import Bars
 from proofs.reporting.outcome import Check, Outcome
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.groups.consumer import MEMBER_TTL_MS
 from tremula.client.api.groups.partitioned import UNCONFIRMED_MAX
 from tremula.errors import TremulaError
@@ -95,7 +95,7 @@ class _Proof:
     def __init__(
         self,
         cluster: RealCluster,
-        client: Client,
+        client: TrioClient,
         folder: Path,
         options: Options,
         bars: Bars,
@@ -390,7 +390,7 @@ class _Proof:
         self._outcome.checks.append(Check(name, passed, detail))
 
 
-async def _scan(client: Client, bar: Any) -> Log:
+async def _scan(client: TrioClient, bar: Any) -> Log:
     """Read the node's entire local log."""
     log = Log()
     following = 1

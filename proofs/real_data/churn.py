@@ -11,7 +11,7 @@ import trio
 
 from proofs.real_data.packages import History, digest
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 PREFIX: Final = "churn/"
 KEYS: Final = 20
@@ -21,7 +21,7 @@ STEP_S: Final = 600.0  # the import as a whole has a tighter timeout
 class Churn:
     """Puts, overwrites and deletes of `KEYS` keys, spread over the time of the import."""
 
-    def __init__(self, client: Client, rounds: int, progress: Callable[[], float]) -> None:
+    def __init__(self, client: TrioClient, rounds: int, progress: Callable[[], float]) -> None:
         """`progress` returns the import's progress from 0 to 1, which paces the rounds."""
         self.history: History = {f"{PREFIX}{number}": [] for number in range(KEYS)}
         self.longest_wait_s = 0.0

@@ -13,7 +13,7 @@ import trio
 from tests.harness.cleanup import kill_at_exit
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import POLL_S_MAX, until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 
 FIRST_KILL: Final = 0.25
@@ -31,7 +31,7 @@ class Progress:
     def __call__(self) -> float:
         return min(1.0, self.revision / self.records)
 
-    async def poll(self, client: Client) -> None:
+    async def poll(self, client: TrioClient) -> None:
         """Poll until cancelled. While a node is down the value may be stale, but not wrong."""
         while True:
             try:

@@ -25,7 +25,7 @@ from proofs.reporting.bars import Bars
 from proofs.reporting.outcome import Check, Outcome
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import TIMEOUT_S, until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 SHELL: Final = "deletes"
 SETTINGS: Final = f"""\
@@ -158,7 +158,7 @@ class _Proof:
             self._outcome.checks += check_runs(name, of_pattern, runs, repeats)
         await self._check_metrics({recorder.NAME: len(changes), SHELL: len(deletes)})
 
-    async def _handlers_done(self, client: Client) -> None:
+    async def _handlers_done(self, client: TrioClient) -> None:
         wanted = {recorder.NAME: self._events, SHELL: self._deletes}
         with self._bars.phase("handlers catch up", float(sum(wanted.values()))) as bar:
 
@@ -194,7 +194,7 @@ class _Proof:
             await trio.sleep(0.1)
 
 
-async def _scan(client: Client, show: Any) -> ScannedLog:
+async def _scan(client: TrioClient, show: Any) -> ScannedLog:
     """Read the node's entire local log."""
     scanned = ScannedLog()
     following = 1
@@ -207,7 +207,7 @@ async def _scan(client: Client, show: Any) -> ScannedLog:
             return scanned
 
 
-async def _values(client: Client, show: Any) -> dict[str, bytes]:
+async def _values(client: TrioClient, show: Any) -> dict[str, bytes]:
     """Return the digest of every value in the node's local state."""
     found: dict[str, bytes] = {}
     after: str | None = None

@@ -12,11 +12,11 @@ import trio
 
 from proofs.soak.site import SECRET, Site, unique
 from tests.harness.servers.collector import decode_spans
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import compare, get, publish, put
 from tremula.errors import Vetoed
 
-Use = Callable[[Site, Client, int], Awaitable[None]]
+Use = Callable[[Site, TrioClient, int], Awaitable[None]]
 """Gets the site, the client of one of the nodes in turn, and the number of this use."""
 
 
@@ -41,7 +41,7 @@ async def eventually(condition: Callable[[], Any]) -> Any:
             return found
 
 
-async def _handled(client: Client, topic: str, traceparent: str | None = None) -> None:
+async def _handled(client: TrioClient, topic: str, traceparent: str | None = None) -> None:
     name = unique()
     revision = await client.publish(topic, name, key=name, traceparent=traceparent)
     async with client.watch(f"done/{name}", revision) as changes:
@@ -49,7 +49,7 @@ async def _handled(client: Client, topic: str, traceparent: str | None = None) -
 
 
 @feature(2)
-async def keys(site: Site, client: Client, number: int) -> None:
+async def keys(site: Site, client: TrioClient, number: int) -> None:
     key, value = f"kv/{number % 200}", os.urandom(200)
     await client.put(key, value)
     assert (await client.get(key)).value == value
@@ -59,7 +59,7 @@ async def keys(site: Site, client: Client, number: int) -> None:
 
 
 @feature(7)
-async def ttls_and_watches(site: Site, client: Client, number: int) -> None:
+async def ttls_and_watches(site: Site, client: TrioClient, number: int) -> None:
     key = f"ttl/{unique()}/"
     revision = await client.put(key, b"", ttl="1s")
     async with client.watch(key, revision + 1) as changes:
@@ -68,7 +68,7 @@ async def ttls_and_watches(site: Site, client: Client, number: int) -> None:
 
 
 @feature(7)
-async def transactions(site: Site, client: Client, number: int) -> None:
+async def transactions(site: Site, client: TrioClient, number: int) -> None:
     revision = await client.put("txn", b"")
     unchanged = [compare("txn", "mod_revision", "=", revision)]
     assert (
@@ -77,7 +77,7 @@ async def transactions(site: Site, client: Client, number: int) -> None:
 
 
 @feature(9)
-async def leases(site: Site, client: Client, number: int) -> None:
+async def leases(site: Site, client: TrioClient, number: int) -> None:
     key = f"leased/{unique()}"
     async with client.lease("30s") as lease:
         await client.put(key, b"", lease=lease)
@@ -86,8 +86,8 @@ async def leases(site: Site, client: Client, number: int) -> None:
 
 
 @feature(9)
-async def locks(site: Site, client: Client, number: int) -> None:
-    async def hold(each: Client) -> None:
+async def locks(site: Site, client: TrioClient, number: int) -> None:
+    async def hold(each: TrioClient) -> None:
         async with each.lock("soak"):
             await trio.sleep(0.1)
 
@@ -97,14 +97,14 @@ async def locks(site: Site, client: Client, number: int) -> None:
 
 
 @feature(2)
-async def publishes(site: Site, client: Client, number: int) -> None:
+async def publishes(site: Site, client: TrioClient, number: int) -> None:
     """Publish enough events to fill the caches of recent events within the warm-up."""
     events = [publish(f"plain.{n}", b"x" * 100, message_id=unique()) for n in range(40)]
     await client.publish_batch(events)
 
 
 @feature(9)
-async def delayed_events(site: Site, client: Client, number: int) -> None:
+async def delayed_events(site: Site, client: TrioClient, number: int) -> None:
     revision = await client.publish("delayed.before", b"")
     await client.publish_later("delayed.due", b"", delay="1s")
     async with client.subscribe("delayed.due", revision) as events:
@@ -112,11 +112,11 @@ async def delayed_events(site: Site, client: Client, number: int) -> None:
 
 
 @feature(9)
-async def request_reply(site: Site, client: Client, number: int) -> None:
+async def request_reply(site: Site, client: TrioClient, number: int) -> None:
     assert (await client.emit_and_wait("ask.price", b"pears", timeout="30s")).payload == b"pears"
 
 
-async def _consume(client: Client, group: str) -> None:
+async def _consume(client: TrioClient, group: str) -> None:
     last = [await client.publish(f"{group}.new", b"", key=str(n)) for n in range(2)][-1]
     async with client.group(group).consume() as consumer:
         while (await anext(consumer)).revision != last:
@@ -124,36 +124,36 @@ async def _consume(client: Client, group: str) -> None:
 
 
 @feature(9)
-async def partitioned_groups(site: Site, client: Client, number: int) -> None:
+async def partitioned_groups(site: Site, client: TrioClient, number: int) -> None:
     await _consume(client, "partitioned")
 
 
 @feature(9)
-async def competing_groups(site: Site, client: Client, number: int) -> None:
+async def competing_groups(site: Site, client: TrioClient, number: int) -> None:
     await _consume(client, "competing")
 
 
 @feature(3)
-async def python_handlers(site: Site, client: Client, number: int) -> None:
+async def python_handlers(site: Site, client: TrioClient, number: int) -> None:
     await _handled(client, "python.sync" if number % 2 else "python.async")
 
 
 @feature(9)
-async def shell_handlers(site: Site, client: Client, number: int) -> None:
+async def shell_handlers(site: Site, client: TrioClient, number: int) -> None:
     mark, output = f"run-{unique()}.", site.folder / "shell.out"
     await client.publish("shell.run", mark, content_type="text/plain")
     await eventually(lambda: output.exists() and mark in output.read_text())
 
 
 @feature(10)
-async def file_handlers(site: Site, client: Client, number: int) -> None:
+async def file_handlers(site: Site, client: TrioClient, number: int) -> None:
     mark, files = unique(), [site.folder / f"file-{name}.out" for name in site.cluster.nodes]
     await client.put("file", mark)
     await eventually(lambda: all(each.exists() and each.read_text() == mark for each in files))
 
 
 @feature(10)
-async def dead_letters(site: Site, client: Client, number: int) -> None:
+async def dead_letters(site: Site, client: TrioClient, number: int) -> None:
     name, group = unique(), client.group("hook.failing")
     await client.publish("python.failing", name)
     revisions = [each["revision"] for each in await eventually(group.dead_letters)]
@@ -162,7 +162,7 @@ async def dead_letters(site: Site, client: Client, number: int) -> None:
 
 
 @feature(7)
-async def node_jobs(site: Site, client: Client, number: int) -> None:
+async def node_jobs(site: Site, client: TrioClient, number: int) -> None:
     if number % 2:
         await _handled(client, "python.job")
     else:
@@ -170,7 +170,7 @@ async def node_jobs(site: Site, client: Client, number: int) -> None:
 
 
 @feature(9)
-async def worker_jobs(site: Site, client: Client, number: int) -> None:
+async def worker_jobs(site: Site, client: TrioClient, number: int) -> None:
     submitted = await client.submit("workers", "send")
     async with client.jobs("workers") as jobs:
         while (job := await jobs.take()).id != submitted.id:
@@ -181,13 +181,13 @@ async def worker_jobs(site: Site, client: Client, number: int) -> None:
 
 
 @feature(15)
-async def schedules(site: Site, client: Client, number: int) -> None:
+async def schedules(site: Site, client: TrioClient, number: int) -> None:
     async with client.subscribe("timed.tick") as events:
         await anext(events)
 
 
 @feature(1)
-async def outgoing_webhooks(site: Site, client: Client, number: int) -> None:
+async def outgoing_webhooks(site: Site, client: TrioClient, number: int) -> None:
     """Send often enough to fill the history of deliveries within the warm-up."""
     site.receiver.received.clear()
     await client.publish("outgoing.order", b"{}", content_type="application/json")
@@ -195,7 +195,7 @@ async def outgoing_webhooks(site: Site, client: Client, number: int) -> None:
 
 
 @feature(9)
-async def incoming_webhooks(site: Site, client: Client, number: int) -> None:
+async def incoming_webhooks(site: Site, client: TrioClient, number: int) -> None:
     """A node remembers each delivery for days, so most of these are repetitions."""
     body = json.dumps({"push": number % 150}).encode()
     signature = hmac.digest(SECRET.encode(), body, sha256).hex()
@@ -205,7 +205,7 @@ async def incoming_webhooks(site: Site, client: Client, number: int) -> None:
 
 
 @feature(9)
-async def veto_rules(site: Site, client: Client, number: int) -> None:
+async def veto_rules(site: Site, client: TrioClient, number: int) -> None:
     await client.put("orders/1", '{"total": 1}')
     try:
         await client.put("orders/1", '{"total": 0}')
@@ -215,7 +215,7 @@ async def veto_rules(site: Site, client: Client, number: int) -> None:
 
 
 @feature(9)
-async def forwarding(site: Site, client: Client, number: int) -> None:
+async def forwarding(site: Site, client: TrioClient, number: int) -> None:
     revision = await site.target_client.publish("before", b"")
     await client.publish("forwarded.order", b"")
     async with site.target_client.subscribe("forwarded.>", revision) as events:
@@ -223,7 +223,7 @@ async def forwarding(site: Site, client: Client, number: int) -> None:
 
 
 @feature(15)
-async def tokens(site: Site, client: Client, number: int) -> None:
+async def tokens(site: Site, client: TrioClient, number: int) -> None:
     token = (await client.tokens.rotate("rotated", overlap="1s"))["token"]
     async with site.http(number, token) as http:
         (await http.get("/api/v1/kv?prefix=kv/&limit=1")).raise_for_status()
@@ -231,7 +231,7 @@ async def tokens(site: Site, client: Client, number: int) -> None:
 
 
 @feature(15)
-async def quotas(site: Site, client: Client, number: int) -> None:
+async def quotas(site: Site, client: TrioClient, number: int) -> None:
     """Exhaust a quota, and lift it."""
     await client.tokens.change("metered", quota_bytes=1)
     async with site.http(number, site.metered_token) as http:
@@ -242,14 +242,14 @@ async def quotas(site: Site, client: Client, number: int) -> None:
 
 
 @feature(7)
-async def http_api(site: Site, client: Client, number: int) -> None:
+async def http_api(site: Site, client: TrioClient, number: int) -> None:
     async with site.http(number) as http:
         (await http.put("/api/v1/kv/http", content=str(number))).raise_for_status()
         assert (await http.get("/api/v1/kv/http")).text == str(number)
 
 
 @feature(9)
-async def server_sent_events(site: Site, client: Client, number: int) -> None:
+async def server_sent_events(site: Site, client: TrioClient, number: int) -> None:
     """The client disconnects in the middle of the stream."""
     path = "/api/v1/events/stream?pattern=plain.0"
     async with site.http(number) as http, http.stream("GET", path) as response:
@@ -259,20 +259,20 @@ async def server_sent_events(site: Site, client: Client, number: int) -> None:
 
 
 @feature(9)
-async def connections(site: Site, client: Client, number: int) -> None:
+async def connections(site: Site, client: TrioClient, number: int) -> None:
     async with site.cluster.client("abc"[number % 3]) as new:
         await new.put("connected", b"")
 
 
 @feature(10)
-async def metrics(site: Site, client: Client, number: int) -> None:
+async def metrics(site: Site, client: TrioClient, number: int) -> None:
     async with site.http(number) as http:
         port = site.cluster.nodes["abc"[number % 3]].ports.http
         (await http.get(f"http://127.0.0.1:{port}/metrics")).raise_for_status()
 
 
 @feature(20)
-async def retention(site: Site, client: Client, number: int) -> None:
+async def retention(site: Site, client: TrioClient, number: int) -> None:
     """Wait for the removal of an event that was published at the start of this use."""
     revision = await client.publish("retained", b"")
     while await client.event(revision) is not None:  # noqa: ASYNC110 - nothing announces it
@@ -280,7 +280,7 @@ async def retention(site: Site, client: Client, number: int) -> None:
 
 
 @feature(9)
-async def tracing(site: Site, client: Client, number: int) -> None:
+async def tracing(site: Site, client: TrioClient, number: int) -> None:
     trace_id = os.urandom(16).hex()
     site.collector.received.clear()
     await _handled(client, "python.job", f"00-{trace_id}-{'1' * 16}-01")
@@ -294,7 +294,7 @@ async def tracing(site: Site, client: Client, number: int) -> None:
 
 
 @feature(None)
-async def manual_backups(site: Site, client: Client, number: int) -> None:
+async def manual_backups(site: Site, client: TrioClient, number: int) -> None:
     file = site.folder / f"manual-{number}.backup"
     try:
         await site.cli("backup", "create", file)
@@ -304,23 +304,23 @@ async def manual_backups(site: Site, client: Client, number: int) -> None:
 
 
 @feature(None)
-async def scheduled_backups(site: Site, client: Client, number: int) -> None:
+async def scheduled_backups(site: Site, client: TrioClient, number: int) -> None:
     since = time.time() - 2 * site.backup_interval_s
     await eventually(lambda: any(f.stat().st_mtime > since for f in site.folder.glob("*/*.backup")))
 
 
 @feature(None)
-async def usage(site: Site, client: Client, number: int) -> None:
+async def usage(site: Site, client: TrioClient, number: int) -> None:
     await site.cli("usage")
 
 
 @feature(None)
-async def reclaiming_space(site: Site, client: Client, number: int) -> None:
+async def reclaiming_space(site: Site, client: TrioClient, number: int) -> None:
     await site.cli("defrag")
 
 
 @feature(None)
-async def erasure(site: Site, client: Client, number: int) -> None:
+async def erasure(site: Site, client: TrioClient, number: int) -> None:
     key = f"secrets/{unique()}"
     await client.put(key, b"password")
     await client.delete(key)
@@ -328,12 +328,12 @@ async def erasure(site: Site, client: Client, number: int) -> None:
 
 
 @feature(None)
-async def certificate_renewal(site: Site, client: Client, number: int) -> None:
+async def certificate_renewal(site: Site, client: TrioClient, number: int) -> None:
     await site.cli("certs", "renew", "--dir", site.cluster.certificates, *site.cluster.nodes)
 
 
 @feature(None)
-async def support_bundles(site: Site, client: Client, number: int) -> None:
+async def support_bundles(site: Site, client: TrioClient, number: int) -> None:
     file = site.folder / f"support-{number}.tar.gz"
     await site.cli("support-bundle", file)
     file.unlink()

@@ -16,7 +16,7 @@ from tests.harness.ports import HOST, free_port_numbers
 from tests.harness.processes import NAMES, RealCluster
 from tests.harness.servers.collector import exporter_environment
 from tests.harness.servers.receiver import Receiver, responding, running_receiver
-from tremula.client import Client
+from tremula.client import TrioClient
 
 SECRET: Final = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 KEPT_MS: Final = 60_000
@@ -87,8 +87,8 @@ class Site:
 
     cluster: RealCluster
     target: RealCluster
-    clients: list[Client]  # one for each node, which stays connected
-    target_client: Client
+    clients: list[TrioClient]  # one for each node, which stays connected
+    target_client: TrioClient
     gateways: list[str]
     gateway_tls: ssl.SSLContext
     token: str
@@ -171,7 +171,7 @@ async def open_site(folder: Path, minutes: float) -> AsyncIterator[Site]:
         )
 
 
-async def _define(client: Client, target_client: Client, webhook_url: str) -> None:
+async def _define(client: TrioClient, target_client: TrioClient, webhook_url: str) -> None:
     for each in (client, target_client):
         await each.request("retention.set", [">", KEPT_MS])
     await client.group("partitioned").create("partitioned.>", partitions=4)
@@ -182,7 +182,7 @@ async def _define(client: Client, target_client: Client, webhook_url: str) -> No
     await client.tokens.create("rotated", ["keys.read:kv/"])
 
 
-async def _write_ballast(client: Client, mebibytes: int) -> None:
+async def _write_ballast(client: TrioClient, mebibytes: int) -> None:
     for number in range(mebibytes * 16):
         await client.put(f"ballast/{number}", os.urandom(32 << 10).hex())
         await trio.sleep(0.02)

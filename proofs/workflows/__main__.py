@@ -33,9 +33,8 @@ from proofs.workflows.order_worker import (
 from tests.harness.job_workers import Workers
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import TIMEOUT_S, until
-from tremula import start_workflow
-from tremula.client import Client
-from tremula.client.api.jobs import JobHandle
+from tremula import TrioJobHandle, start_workflow
+from tremula.client import TrioClient
 
 WORKERS: Final = 3
 ROUND_ORDERS: Final = 1_000
@@ -48,8 +47,8 @@ CALL_OUTCOMES: Final = {GIVEN, "Decline", "CallExpired"}
 class Shop:
     """Places the orders and injects the faults."""
 
-    def __init__(self, cluster: RealCluster, client: Client, workers: Workers) -> None:
-        self.runs: dict[Order, JobHandle] = {}
+    def __init__(self, cluster: RealCluster, client: TrioClient, workers: Workers) -> None:
+        self.runs: dict[Order, TrioJobHandle] = {}
         self.upgraded: list[Order] = []  # placed on the old code, and paid on the new
         self._cluster, self._client, self._workers = cluster, client, workers
         self._open: list[Order] = []
@@ -157,7 +156,7 @@ def _expected_steps(order: Order) -> list[tuple[str, int]]:
     return [reserve, release]
 
 
-async def _check(client: Client, shop: Shop, workers: Workers) -> list[Check]:
+async def _check(client: TrioClient, shop: Shop, workers: Workers) -> list[Check]:
     steps: dict[str | None, list[tuple[str, int]]] = defaultdict(list)
     screened = Counter[str | None]()
     reports: list[tuple[str | None, str]] = []  # each order with the outcome of its call
@@ -194,7 +193,7 @@ async def _check(client: Client, shop: Shop, workers: Workers) -> list[Check]:
     ]  # fmt: skip
 
 
-async def _check_calls(client: Client, reports: list[tuple[str | None, str]]) -> list[Check]:
+async def _check_calls(client: TrioClient, reports: list[tuple[str | None, str]]) -> list[Check]:
     """Compare the hook's effects with the outcomes that the runs saw."""
     committed = Counter[str | None]()
     async for page in client.every_event(pattern=GIFTS):

@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.hook_worker.attachment import HookAttachment
 from tremula.client.api.hook_worker.session import HookSession, Message
 from tremula.client.connection.link import Link
@@ -161,13 +161,13 @@ class HookWorker(HookAttachment):
         _STARTED_WORKERS.set(_STARTED_WORKERS.get() + 1)
         self.secret = b"%d" % _STARTED_WORKERS.get()  # a seed must send the same bytes again
 
-    async def serve(self, client: Client) -> None:
+    async def serve(self, client: TrioClient) -> None:
         """Work through one node after another, until it has drained."""
         async with trio.open_nursery() as self._executor.nursery:
             await self.keep_attached(client.dispatcher)
         self.has_ended = True
 
-    async def run(self, client: Client, *, is_resumed: bool = False) -> None:
+    async def run(self, client: TrioClient, *, is_resumed: bool = False) -> None:
         """Run a single session, for a test of how that ends."""
         self._has_deployed = is_resumed
         async with trio.open_nursery() as self._executor.nursery:

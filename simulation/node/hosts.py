@@ -21,7 +21,7 @@ from simulation.node.observer import Observer
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.options import Options
 from simulation.trace import Trace, kind_of
-from tremula.client import Client, ClientOptions, open_trio_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 
 
 class Hosts(ABC):
@@ -105,7 +105,7 @@ class Hosts(ABC):
         first: str | None = None,
         token: str | None = None,
         shares_tickets: bool = False,
-    ) -> AbstractAsyncContextManager[Client]:
+    ) -> AbstractAsyncContextManager[TrioClient]:
         """Open a production client on its own host. It tries the nodes in a random order."""
         names = random.sample(self.names, len(self.machines))
         if first is not None:

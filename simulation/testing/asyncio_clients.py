@@ -16,7 +16,7 @@ from typing import Any
 import trio
 
 from simulation.testing.virtual_loop import VirtualLoop
-from tremula.client.api.client import Client
+from tremula.client import TrioClient
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.connection.link import Link
 from tremula.client.facades.lifetime import Lifetime
@@ -25,7 +25,7 @@ from tremula.runtime.api.context import Clients, Origin
 
 
 class _SameThreadPortal(Portal):
-    def __init__(self, client: Client, loop: VirtualLoop) -> None:
+    def __init__(self, client: TrioClient, loop: VirtualLoop) -> None:
         super().__init__([])
         self._client = client
         self._nursery = client.nursery
@@ -71,17 +71,17 @@ class _BorrowedLifetime(Lifetime):
         pass
 
 
-def asyncio_client(client: Client, loop: VirtualLoop) -> AsyncioClient:
+def asyncio_client(client: TrioClient, loop: VirtualLoop) -> AsyncioClient:
     """Return a view of a trio client for the tasks of a loop."""
     return AsyncioClient(_BorrowedLifetime(_SameThreadPortal(client, loop)), lambda found: found)
 
 
 @asynccontextmanager
 async def open_on_asyncio(
-    opening: AbstractAsyncContextManager[Client], loop: VirtualLoop
+    opening: AbstractAsyncContextManager[TrioClient], loop: VirtualLoop
 ) -> AsyncIterator[AsyncioClient]:
     """Keep a trio client open, in a trio task, during a block of an asyncio task."""
-    opened: asyncio.Future[Client] = loop.create_future()
+    opened: asyncio.Future[TrioClient] = loop.create_future()
     block_ended = trio.Event()
 
     async def keep_open() -> None:

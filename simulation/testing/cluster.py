@@ -24,7 +24,7 @@ from simulation.testing.programs import Main, Program
 from simulation.testing.run import CHAOS_KINDS, POLL_S, ScenarioRun
 from simulation.testing.time_skipping import TimeSkipper
 from simulation.testing.virtual_loop import current_loop, in_trio
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.events.topics import Pattern, closest
 from tremula.values.units import EXPECTED_DURATION, Duration, in_seconds
@@ -174,7 +174,7 @@ class Cluster:
 
     # --- clients ---
 
-    def client(self) -> AbstractAsyncContextManager[Client]:
+    def client(self) -> AbstractAsyncContextManager[TrioClient]:
         """Open a client that can reach every live node: `async with cluster.client() as client`.
 
         Under asyncio it is an `AsyncioClient`, which has the same methods.
@@ -182,7 +182,9 @@ class Cluster:
         loop = current_loop()
         if loop is None:
             return self._run.client()
-        return cast(AbstractAsyncContextManager[Client], open_on_asyncio(self._run.client(), loop))
+        return cast(
+            AbstractAsyncContextManager[TrioClient], open_on_asyncio(self._run.client(), loop)
+        )
 
     def spawn(self, name: str, program: Main) -> None:
         """Start `program(client)` as a separate process, which faults can address by name.

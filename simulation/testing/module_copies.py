@@ -21,8 +21,8 @@ from unittest.mock import NonCallableMock, patch
 
 from pydantic import BaseModel
 
-from hooks.registry import is_marked
 from simulation.testing.references import instructions, module_of
+from tremula.runtime.loading.declarations import is_marked
 from tremula.values.signatures import annotations_of
 
 _GENERATED: Final = re.compile(

@@ -11,7 +11,7 @@ import trio
 from simulation.node.hosts import Hosts, client_host
 from simulation.testing.asyncio_clients import asyncio_client
 from simulation.testing.virtual_loop import VirtualLoop
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.runtime.project import Loop
 
 Main = Callable[[Any], Awaitable[object]]  # of a trio or an asyncio client
@@ -25,7 +25,7 @@ class Program:
         self.name = name
         self.host = client_host(number)
         self.is_running = True
-        self.client: Client | None = None
+        self.client: TrioClient | None = None
         self.stalled_until_s = 0.0  # the end of its last freeze, or the time of its crash
         self._run = run
         self._asyncio = VirtualLoop(run, self.host) if loop == "asyncio" else None
@@ -48,7 +48,7 @@ class Program:
             self.is_running = False
             self._run.record(self.name, "exits")
 
-    async def _call(self, main: Main, client: Client) -> None:
+    async def _call(self, main: Main, client: TrioClient) -> None:
         if self._asyncio is None:
             await main(client)
             return

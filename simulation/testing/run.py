@@ -49,7 +49,7 @@ from simulation.testing.handlers import AttemptRecorder, HookModules
 from simulation.testing.loop_choice import loop_used_by
 from simulation.testing.outside import ExternalSystems
 from simulation.testing.programs import Main, Program
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import unwrap_single
 from tremula.events.event import Event
 from tremula.jobs.states import SCHEDULED
@@ -112,7 +112,7 @@ class ScenarioRun(Hosts):
         self.needs_recovery = False  # each fault that the scenario asks for sets it
         self.time_limit = trio.CancelScope()
         self._clients = 0
-        self._scenario_clients: list[Client] = []
+        self._scenario_clients: list[TrioClient] = []
 
     # --- life cycle ---
 
@@ -433,7 +433,7 @@ class ScenarioRun(Hosts):
         self.faults.begin()
 
     @asynccontextmanager
-    async def client(self) -> AsyncIterator[Client]:
+    async def client(self) -> AsyncIterator[TrioClient]:
         """Open a client whose links to the nodes never fail."""
         self._clients += 1
         async with self.open_client(self._clients, self.fork_random()) as client:

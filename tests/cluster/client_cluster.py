@@ -13,7 +13,7 @@ from cluster.core.net.network import Listener, TcpNetwork
 from cluster.core.server import Server, ServerLimits
 from tests.cluster.fake_node import FakeNode
 from tests.harness.waiting import TIMEOUT_S, until
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 from tremula.errors import TremulaError
 from tremula.limits.keys import SESSION_IDLE_MS, SESSION_TOUCH_MS
 
@@ -78,13 +78,13 @@ async def cluster_of(ports: int, limits: ServerLimits | None = None) -> AsyncIte
 
 
 @asynccontextmanager
-async def client_of(cluster: Cluster, options: ClientOptions = QUICK) -> AsyncIterator[Client]:
+async def client_of(cluster: Cluster, options: ClientOptions = QUICK) -> AsyncIterator[TrioClient]:
     """Open a client with a fixed random seed."""
-    async with open_client(cluster.endpoints, options=options, random=Random(1)) as client:
+    async with open_trio_client(cluster.endpoints, options=options, random=Random(1)) as client:
         yield client
 
 
-async def outcome_of(client: Client, name: str, *args: Any, **options: Any) -> Any:
+async def outcome_of(client: TrioClient, name: str, *args: Any, **options: Any) -> Any:
     """Return the result of a request, or its error."""
     try:
         return await client.request(name, args, **options)

@@ -5,7 +5,7 @@ from typing import Any
 from cluster.core.machine.access import secrets
 from cluster.core.machine.operations import pack
 from tests.cluster.client_cluster import QUICK, Cluster
-from tremula.client import ClientOptions, open_client
+from tremula.client import ClientOptions, open_trio_client
 from tremula.runtime.tasks.callback_result import await_callback
 
 
@@ -30,4 +30,4 @@ def client_with(cluster: Cluster, token: str | None) -> Any:
         name: getattr(QUICK, name)
         for name in ("backoff_s", "backoff_s_max", "ping_after_s", "silence_s_max")
     }, token=token)  # fmt: skip
-    return open_client(cluster.endpoints, options=options)
+    return open_trio_client(cluster.endpoints, options=options)

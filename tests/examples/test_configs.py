@@ -12,7 +12,7 @@ from tests.harness.leaders import status_of
 from tests.harness.paths import ROOT
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 EXAMPLES = ROOT / "configs" / "examples"
 NAMES = (
@@ -83,7 +83,7 @@ async def leader_notified(cluster: RealCluster, outputs: dict[str, Path]) -> Non
     assert len(await until(ask, "the election of the new leader is reported")) == 1
 
 
-async def pages_forgotten(client: Client, outputs: dict[str, Path]) -> None:
+async def pages_forgotten(client: TrioClient, outputs: dict[str, Path]) -> None:
     """Check that every node removes the changed page from its cache and keeps the other page."""
     for output in outputs.values():
         for page in ("about", "news"):
@@ -97,7 +97,7 @@ async def pages_forgotten(client: Client, outputs: dict[str, Path]) -> None:
     assert all((output / "cache" / "news").exists() for output in outputs.values())
 
 
-async def hosts_written(client: Client, outputs: dict[str, Path]) -> None:
+async def hosts_written(client: TrioClient, outputs: dict[str, Path]) -> None:
     """Check that a key adds a line on every node, and that deleting the key removes it."""
     await client.put("hosts/db1", b"10.0.0.5")
     await on_every_node(outputs, "hosts", "10.0.0.5\tdb1.internal\n", True)
@@ -105,7 +105,7 @@ async def hosts_written(client: Client, outputs: dict[str, Path]) -> None:
     await on_every_node(outputs, "hosts", "db1", False)
 
 
-async def targets_written(client: Client, outputs: dict[str, Path]) -> None:
+async def targets_written(client: TrioClient, outputs: dict[str, Path]) -> None:
     """Check that one file lists the members, and the other the registered targets."""
     await on_every_node(outputs, "members.json", ":9100", True)
     await client.put("targets/shop", b'{"targets": ["10.0.0.9:8080"], "labels": {"job": "shop"}}')
@@ -115,7 +115,7 @@ async def targets_written(client: Client, outputs: dict[str, Path]) -> None:
     assert all(group["labels"]["job"] == "node" for group in groups)
 
 
-async def orders_exported(client: Client, outputs: dict[str, Path]) -> None:
+async def orders_exported(client: TrioClient, outputs: dict[str, Path]) -> None:
     """Write many orders in a row, and check that the latest export contains them all."""
     for number in range(ORDERS):
         await client.put(f"orders/{number}", b'{"item": "tea"}')
@@ -134,7 +134,7 @@ async def orders_exported(client: Client, outputs: dict[str, Path]) -> None:
     await until(is_completed)
 
 
-async def night_exported(client: Client, outputs: dict[str, Path]) -> None:
+async def night_exported(client: TrioClient, outputs: dict[str, Path]) -> None:
     """Check that a job without data fails with one notification, and that one with data
     succeeds."""
 
@@ -155,7 +155,7 @@ async def night_exported(client: Client, outputs: dict[str, Path]) -> None:
     assert await until(lambda: has("export"), "there is an export") == ["rows\n"]
 
 
-async def everything_audited(client: Client, outputs: dict[str, Path]) -> None:
+async def everything_audited(client: TrioClient, outputs: dict[str, Path]) -> None:
     """Check that each node's file has every event since its handler started, once and in order."""
     newest = await client.put("last", b"")
 

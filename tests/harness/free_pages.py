@@ -1,13 +1,13 @@
 """Leave free pages in the state of a real cluster, for `cluster defrag` to reclaim."""
 
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 MIB = 1 << 20
 SECRET = b"a value that was deleted;"
 
 
-async def fill_and_free(client: Client, *, freed_mib: int, kept_mib: int) -> int:
+async def fill_and_free(client: TrioClient, *, freed_mib: int, kept_mib: int) -> int:
     """Leave free pages that hold SECRET, and keys under `kept/`. Return the first revision left."""
     await client.request("capture.set", ["kept/", "none"])
     for number in range(2 * kept_mib):

@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from tests.harness.waiting import TIMEOUT_S, until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 
 PREFIX: Final = "load/"
@@ -22,7 +22,7 @@ PAUSE_S: Final = 0.01  # backoff after an error
 class Load:
     """Writes keys under `PREFIX` and records the acknowledged writes."""
 
-    def __init__(self, client: Client, writers: int, pause_s: float = 0.0) -> None:
+    def __init__(self, client: TrioClient, writers: int, pause_s: float = 0.0) -> None:
         self.acknowledged: dict[str, list[int]] = {f"{PREFIX}{n}": [] for n in range(writers)}
         self._client = client
         self._pause_s = pause_s  # between two writes of one writer
@@ -76,7 +76,9 @@ class Load:
 
 
 @asynccontextmanager
-async def open_load(client: Client, writers: int = 8, pause_s: float = 0.0) -> AsyncIterator[Load]:
+async def open_load(
+    client: TrioClient, writers: int = 8, pause_s: float = 0.0
+) -> AsyncIterator[Load]:
     """Run writers during the block, which starts after the first writes are acknowledged."""
     load = Load(client, writers, pause_s)
     async with trio.open_nursery() as nursery:

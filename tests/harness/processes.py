@@ -28,7 +28,7 @@ from tests.harness.forking import Process, cluster_command, start_process
 from tests.harness.paths import ROOT
 from tests.harness.ports import HOST, Ports, free_ports
 from tests.harness.waiting import TIMEOUT_S, until
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 from tremula.errors import TremulaError
 from tremula.net.address import Address
 from tremula.net.identity import HolderKind
@@ -290,11 +290,13 @@ class RealCluster:
     def endpoint(self, label: str) -> Address:
         return Address(self.nodes[label].host, self.nodes[label].ports.client)
 
-    def client(self, *labels: str, timeout_ms: int = 20_000) -> AbstractAsyncContextManager[Client]:
+    def client(
+        self, *labels: str, timeout_ms: int = 20_000
+    ) -> AbstractAsyncContextManager[TrioClient]:
         """Open a client for these nodes in this order, or for all nodes."""
         endpoints = [self.endpoint(label) for label in labels or self.nodes]
         options = ClientOptions(timeout_ms=timeout_ms)
-        return open_client(endpoints, tls=self.context(), options=options)
+        return open_trio_client(endpoints, tls=self.context(), options=options)
 
     async def status(self, label: str) -> dict[str, Any] | None:
         """Return a node's status, or None if it does not respond."""

@@ -14,13 +14,13 @@ from hooks.execution.runtime import take_over
 from hooks.execution.service import HookService
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
-from hooks.registry import Registry
 from tests.harness.waiting import until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import definition
 from tremula.events.topics import Pattern
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
+from tremula.runtime.loading.registry import Registry
 
 Body = Callable[[HookContext], Awaitable[Any]]
 

@@ -10,11 +10,11 @@ from hooks.configuration.handlers import parse_handler
 from hooks.configuration.keys import KEYS
 from hooks.configuration.relations import DECORATOR_KEYS
 from hooks.configuration.tables import other_names
-from hooks.registry import Registry
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.api.hook_options import HookKeywords, HookOptions
+from tremula.runtime.loading.registry import Registry
 
 
 def test_handlers_are_collected_in_source_order() -> None:

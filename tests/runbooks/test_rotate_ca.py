@@ -10,7 +10,7 @@ from trio.to_thread import run_sync as in_thread
 from tests.harness.waiting import until
 from tests.runbooks.runbook import read_steps
 from tests.runbooks.site import Site
-from tremula.client import Client, open_client
+from tremula.client import TrioClient, open_trio_client
 from tremula.errors import TremulaError
 from tremula.net.tls import client_context
 
@@ -27,7 +27,7 @@ async def test_no_write_fails_and_the_old_ca_ends(site: Site) -> None:
     def files(folder: Path) -> list[Path]:
         return [folder / name for name in ("ca.crt", "admin.crt", "admin.key")]
 
-    async def write(client: Client) -> None:
+    async def write(client: TrioClient) -> None:
         while True:
             written.append(await client.put("k", b"v"))
             await trio.sleep(0.02)  # sleep: the pace of the writes
@@ -45,8 +45,8 @@ async def test_no_write_fails_and_the_old_ca_ends(site: Site) -> None:
         return {each["issuer"] for each in status["clients"]} == {status["issuer"]}
 
     async with (
-        open_client(endpoints, tls=client_context(*files(admin))) as writer,
-        open_client(endpoints, tls=client_context(*files(old))) as outdated,
+        open_trio_client(endpoints, tls=client_context(*files(admin))) as writer,
+        open_trio_client(endpoints, tls=client_context(*files(old))) as outdated,
     ):
         await outdated.get("k")
         async with trio.open_nursery() as nursery:

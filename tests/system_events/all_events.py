@@ -23,7 +23,7 @@ from tests.harness.growing_files import complete_lines
 from tests.harness.leaders import make_leader, slow_down_elections
 from tests.harness.processes import NAMES, RealCluster, RealNode
 from tests.harness.waiting import until
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 from tremula.errors import Unauthorized, Vetoed
 from tremula.events.catalogue import CATALOGUE, TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
@@ -180,7 +180,7 @@ def settings(folder: Path, node: str, version: int, hold_ms: int | None, more: s
 class EventScenario:
     """Drives a cluster through every event type and collects the events from its log."""
 
-    def __init__(self, cluster: RealCluster, client: Client, *, files_follow: bool) -> None:
+    def __init__(self, cluster: RealCluster, client: TrioClient, *, files_follow: bool) -> None:
         """With `files_follow`, files are rendered without delay and checked along the way."""
         self.cluster = cluster
         self.client = client
@@ -366,7 +366,7 @@ class EventScenario:
         """Connect with an invalid token."""
         options = ClientOptions(token="in.valid", timeout_ms=5_000)
         endpoints, tls = [self.cluster.endpoint(node)], self.cluster.context()
-        async with open_client(endpoints, tls=tls, options=options) as client:
+        async with open_trio_client(endpoints, tls=tls, options=options) as client:
             with pytest.raises(Unauthorized):
                 await client.status()
         await self.until("hooks.audit.refused", lambda f: f["node"] == node)

@@ -12,7 +12,7 @@ from tests.harness.processes import NAMES
 from tests.harness.waiting import until
 from tests.system_events.all_events import EventScenario, reload, settings
 from tests.system_events.ordering import in_order
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Rejected
 from tremula.events.catalogue import CATALOGUE
 from tremula.events.topics import OUTPUT_TOPIC
@@ -151,7 +151,7 @@ async def held_by(
     return held
 
 
-async def explained(clients: Iterable[Client], revision: int) -> list[Row]:
+async def explained(clients: Iterable[TrioClient], revision: int) -> list[Row]:
     """Merge all nodes' explanations of an event. Return nothing if retention has removed it."""
     try:
         responses = [(await client.hooks.explain(revision))["handlers"] for client in clients]

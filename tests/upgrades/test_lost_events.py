@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
-from tremula.client import ClientOptions, open_client
+from tremula.client import ClientOptions, open_trio_client
 from tremula.errors import UnknownRequest
 
 MODES = ("partitioned", "competing")
@@ -26,7 +26,7 @@ async def test_the_check_does_not_disturb_a_consumer_with_a_narrow_token(
         await operator.publish("t", "1")
         made = await operator.tokens.create("narrow", ["groups.use:g-*", "topics.read:t"])
         options = ClientOptions(token=made["token"])
-        async with open_client([cluster.endpoint("a")], options=options) as client:
+        async with open_trio_client([cluster.endpoint("a")], options=options) as client:
             for mode in MODES:
                 group = client.group(f"g-{mode}")
                 async with group.consume() as consumer:

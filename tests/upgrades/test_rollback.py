@@ -18,7 +18,7 @@ from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.upgrades.releases import restart
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Rejected, TremulaError
 from tremula.requests import REQUESTS, Kind
 
@@ -35,7 +35,7 @@ SHORT_LOG = "[raft]\nlog_bytes_max = 4194304\n"
 NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove", "certificate_role.set")
 
 
-async def send_every_request(client: Client, entry_version: int) -> None:
+async def send_every_request(client: TrioClient, entry_version: int) -> None:
     """Send the example of each request. Those of the new format must be refused harmlessly."""
 
     async def send(name: str, *arguments: Any) -> Any:
@@ -179,14 +179,14 @@ async def test_a_new_cluster_of_two_releases_agrees_without_a_hold(
         await cluster.until_converged()
 
 
-async def _lead(client: Client, name: str) -> bool:
+async def _lead(client: TrioClient, name: str) -> bool:
     with suppress(TremulaError):
         await client.request("leader.transfer", [name])
     return bool((await client.status())["role"] == "leader")
 
 
 async def _replace_from_snapshot(
-    cluster: RealCluster, client: Client, label: str, environment: dict[str, str]
+    cluster: RealCluster, client: TrioClient, label: str, environment: dict[str, str]
 ) -> None:
     await cluster.kill(label)
     shutil.rmtree(cluster.nodes[label].data_dir)

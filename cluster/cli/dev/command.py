@@ -26,7 +26,7 @@ from cluster.cli.framework.dev_file import (
 from cluster.cli.framework.event_output import show_events
 from cluster.core.node.nonblocking_output import NonBlockingStreams
 from cluster.features.support.diagnosis import named_problem
-from tremula.client import Client, ClientOptions, open_trio_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 from tremula.net.tls import client_context
 
 SLOW_START_S = 30.0  # between two reports on nodes that are not ready
@@ -301,7 +301,7 @@ def _describe(nodes: list[DevNode], data: Path) -> DevCluster:
     )
 
 
-def _client(nodes: list[DevNode], cluster: DevCluster) -> AbstractAsyncContextManager[Client]:
+def _client(nodes: list[DevNode], cluster: DevCluster) -> AbstractAsyncContextManager[TrioClient]:
     options, tls = ClientOptions(token=cluster.token), None
     if cluster.ca and cluster.certificate and cluster.key:
         tls = client_context(Path(cluster.ca), Path(cluster.certificate), Path(cluster.key))

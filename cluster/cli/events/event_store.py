@@ -27,7 +27,7 @@ from cluster.cli.import_export.importing import (
 )
 from cluster.core.system.terminal import count_of
 from pubsub.index import trace
-from tremula.client import Client, EventFilter
+from tremula.client import EventFilter, TrioClient
 from tremula.events.ancestry import event_id
 from tremula.events.event import Identifier
 from tremula.events.publisher import cloud_event
@@ -226,7 +226,7 @@ async def _export(
 
 
 async def _write_events(
-    cli: Cli, client: Client, cluster_id: str, event_filter: EventFilter, file: Path | None
+    cli: Cli, client: TrioClient, cluster_id: str, event_filter: EventFilter, file: Path | None
 ) -> int:
     number = 0
     first, last = event_filter.get("from_revision") or 1, event_filter.get("to_revision") or 1

@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import Any
 
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import REPLACED_BYTES, LimitExceeded
 
 
-async def write_all(client: Client, operations: Sequence[Any]) -> int:
+async def write_all(client: TrioClient, operations: Sequence[Any]) -> int:
     """Apply operations in one batch, or in several if they replace large values. Returns the number
     of changes."""
     try:

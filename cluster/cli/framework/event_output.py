@@ -7,7 +7,7 @@ from cluster.cli.console.times import show_time
 from cluster.cli.framework.session import Cli
 from cluster.core.system.terminal import escape_line
 from hooks.capture import FULL
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.events.publisher import cloud_event, payload
 
@@ -16,7 +16,7 @@ VALUE_CHARACTERS_MAX = 120  # per field; --json prints the whole value
 _ALREADY_SHOWN = frozenset(("key", "value_encoding", "payload_encoding"))
 
 
-async def cluster_id_of(cli: Cli, client: Client) -> str:
+async def cluster_id_of(cli: Cli, client: TrioClient) -> str:
     """Return the cluster ID, which is part of every event ID. This needs no grant."""
     await client.request("ping", timeout_ms=int(cli.timeout_s * 1000))
     # The greeting has no ID if the cluster was still forming.

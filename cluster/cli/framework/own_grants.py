@@ -1,12 +1,12 @@
 """Check the caller's grants before an optional request, so that no denial is audited for it."""
 
 from cluster.core.machine.access.grants import ADMIN, Grant, Need
-from tremula.client import Client
+from tremula.client import TrioClient
 
 OBSERVE = Need("observe")
 
 
-async def has_grant(client: Client, need: Need) -> bool:
+async def has_grant(client: TrioClient, need: Need) -> bool:
     """Return whether one of the caller's grants covers `need`."""
     held = (text.partition(":") for text in (await client.request("whoami"))["grants"])
     return any(
@@ -15,6 +15,6 @@ async def has_grant(client: Client, need: Need) -> bool:
     )
 
 
-async def has_action(client: Client, action: str) -> bool:
+async def has_action(client: TrioClient, action: str) -> bool:
     """Return whether one of the caller's grants names `action`, in any scope."""
     return any(text.startswith(f"{action}:") for text in (await client.request("whoami"))["grants"])

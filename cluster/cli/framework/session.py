@@ -24,7 +24,7 @@ from cluster.cli.console.outcome import DISK_FULL_ERRNOS, Exit, Failure, failure
 from cluster.cli.console.output import Output
 from cluster.cli.console.quantities import seconds_option
 from cluster.cli.framework.dev_file import dev_file_path, read_dev_file
-from tremula.client import Client, ClientOptions, Endpoint, open_trio_client
+from tremula.client import ClientOptions, Endpoint, TrioClient, open_trio_client
 from tremula.client.connection import environment
 from tremula.errors import unwrap_single
 from tremula.runtime.tasks import tracing
@@ -116,7 +116,7 @@ class Cli:
 
     def client(
         self, endpoints: Sequence[Endpoint] | None = None, *, timeout_s: float | None = None
-    ) -> AbstractAsyncContextManager[Client]:
+    ) -> AbstractAsyncContextManager[TrioClient]:
         """Open a client for the cluster, or for the given nodes."""
         timeout_ms = int((timeout_s or self.timeout_s) * 1000)
         options = replace(self.options, timeout_ms=timeout_ms)
@@ -130,7 +130,7 @@ class Cli:
     @asynccontextmanager
     async def writer(
         self, break_glass: str | None, *, timeout_s: float | None = None
-    ) -> AsyncIterator[Client]:
+    ) -> AsyncIterator[TrioClient]:
         """Open a client that bypasses veto rules if `break_glass` gives a reason."""
         async with self.client(timeout_s=timeout_s) as client:
             yield client if break_glass is None else client.breaking_glass(break_glass)

@@ -7,7 +7,7 @@ import typer
 
 from cluster.cli.console.outcome import Exit, Failure
 from cluster.cli.framework.session import Cli
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Timeout
 
 ENABLED = "enabled"
@@ -22,7 +22,7 @@ WaitFor = Annotated[
 ]
 
 
-async def check_handlers(client: Client, handlers: Sequence[str] | None) -> None:
+async def check_handlers(client: TrioClient, handlers: Sequence[str] | None) -> None:
     """Reject unknown handler names before anything is written."""
     for name in handlers or ():
         await client.hooks.info(name)
@@ -30,7 +30,7 @@ async def check_handlers(client: Client, handlers: Sequence[str] | None) -> None
 
 async def finish_write(
     cli: Cli,
-    client: Client,
+    client: TrioClient,
     sentence: str,
     value: dict[str, Any],
     handlers: Sequence[str] | None,

@@ -11,7 +11,7 @@ from cluster.cli.framework.session import Cli, Reason
 from cluster.cli.framework.start_position import ResumeAt, parse_start
 from cluster.cli.hooks.pauses import note_pause
 from cluster.features.support.diagnosis import format_load_problem
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.catalogue import publish_problem
 
 
@@ -123,7 +123,7 @@ async def _settings(
     cli.out.show(found, print_text)
 
 
-async def _require_handler(client: Client, name: str) -> dict[str, Any]:
+async def _require_handler(client: TrioClient, name: str) -> dict[str, Any]:
     """Return a handler's details, or fail with a spelling suggestion before anything changes."""
     if not await has_grant(client, OBSERVE):  # The change itself reports an unknown handler.
         return {"name": name, "state": ""}

@@ -24,7 +24,7 @@ from cluster.cli.import_export.importing import IMPORT_TIMEOUT_S
 from cluster.cli.import_export.transfer import entries
 from cluster.core.config.etcd import missing_packages
 from cluster.core.system.terminal import count_of
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.limits.keys import LEASES_MAX
 from tremula.net.address import Address, parse_address
 from tremula.net.tls import load_files
@@ -191,7 +191,7 @@ async def _read(
             raise Failure(message, hint=hint)
 
 
-async def _compare(client: Client, snapshot: Snapshot, overwrite: bool) -> None:
+async def _compare(client: TrioClient, snapshot: Snapshot, overwrite: bool) -> None:
     """Refuse to replace keys, and drop those that an earlier run has imported."""
     conflicts = []
     async with aclosing(entries(client, "")) as existing:
@@ -207,7 +207,7 @@ async def _compare(client: Client, snapshot: Snapshot, overwrite: bool) -> None:
         raise Failure(f"keys exist here with other values: {_examples(conflicts)}", hint=hint)
 
 
-async def _write(cli: Cli, client: Client, snapshot: Snapshot) -> int:
+async def _write(cli: Cli, client: TrioClient, snapshot: Snapshot) -> int:
     from cluster.cli.import_export.etcd.writer import raise_revision, write_snapshot
 
     await raise_revision(client, snapshot)

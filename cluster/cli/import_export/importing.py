@@ -24,7 +24,7 @@ from cluster.cli.framework.session import Cli, unwrap_error
 from cluster.cli.import_export import progress as state
 from cluster.cli.import_export.lines import BadRecord, RefusedFile, decode_chunks
 from cluster.cli.import_export.records import Record
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.values.encoding import Source
 
@@ -46,7 +46,7 @@ Restart = Annotated[
 class ImportContext(NamedTuple):
     """The inputs and callbacks of an importer."""
 
-    client: Client
+    client: TrioClient
     text: Iterator[str]
     progress: state.ImportProgress
     save: Callable[[state.ImportProgress], None]
@@ -125,7 +125,7 @@ class Import:
     async def _attempt(
         self,
         importer: Callable[[ImportContext], Awaitable[Result]],
-        client: Client,
+        client: TrioClient,
         stream: BinaryIO,
         initial: state.ImportProgress,
     ) -> Result:

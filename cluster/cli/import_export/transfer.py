@@ -32,7 +32,7 @@ from cluster.cli.import_export.records import (
     read_table,
 )
 from cluster.core.system.terminal import count_of
-from tremula.client import Client, Entry
+from tremula.client import Entry, TrioClient
 from tremula.protocol import LINEARIZABLE, prefix_range
 from tremula.values.lease_ids import format_lease_id
 
@@ -44,7 +44,7 @@ SEPARATORS: Final = {"comma": ",", "semicolon": ";", "tab": "\t", r"\t": "\t"}
 
 
 async def entries(
-    client: Client, prefix: str, *, keys_only: bool = False, level: str = LINEARIZABLE
+    client: TrioClient, prefix: str, *, keys_only: bool = False, level: str = LINEARIZABLE
 ) -> AsyncGenerator[Entry]:
     """Yield all keys with a prefix, page by page."""
     start, end = prefix_range(prefix)
@@ -61,7 +61,7 @@ async def entries(
 class ClientTarget:
     """The importer's interface to the cluster."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: TrioClient) -> None:
         self._client = client
 
     async def write(self, records: Sequence[Record]) -> None:
@@ -223,7 +223,7 @@ async def _export(
     cli.out.note(count_of(number, "key"))
 
 
-async def _is_unchanged(client: Client, prefix: str, revision: int, count: int) -> bool:
+async def _is_unchanged(client: TrioClient, prefix: str, revision: int, count: int) -> bool:
     """Return whether a prefix still has `count` keys, and none was written after `revision`."""
     if await _current_revision(client, prefix) == revision:
         return True
@@ -235,7 +235,7 @@ async def _is_unchanged(client: Client, prefix: str, revision: int, count: int) 
     return count == 0
 
 
-async def _current_revision(client: Client, prefix: str) -> int:
+async def _current_revision(client: TrioClient, prefix: str) -> int:
     """Return the cluster's revision, with a request that needs only access to the prefix."""
     page = await client.range(prefix=prefix, keys_only=True, limit=1)
     return page.revision

@@ -16,7 +16,7 @@ from cluster.cli.jobs.exact_values import ExactJobHandle, exact_content
 from cluster.cli.jobs.following import follow_job
 from cluster.cli.jobs.leftovers import Children, Leftovers
 from cluster.cli.jobs.run_report import print_run, state_of
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.jobs.retention import with_window
 
@@ -150,7 +150,7 @@ async def _show(
     cli.out.show(timeline, lambda: print_run(cli.out, timeline, with_waterfall=waterfall))
 
 
-async def _children(client: Client, where: list[object], limit: int) -> list[dict[str, Any]]:
+async def _children(client: TrioClient, where: list[object], limit: int) -> list[dict[str, Any]]:
     found: list[dict[str, Any]] = []
     while len(found) < limit:
         after = found[-1]["id"] if found else 0
@@ -160,7 +160,7 @@ async def _children(client: Client, where: list[object], limit: int) -> list[dic
     return found[:limit]
 
 
-async def _find(client: Client, queue: str, run: str) -> Any:
+async def _find(client: TrioClient, queue: str, run: str) -> Any:
     return await client.request("workflow.show", [queue, _run_id(run), None, 1])
 
 

@@ -13,9 +13,9 @@ from cluster.cli.framework.lazy_commands import Lazy
 from cluster.cli.framework.session import BreakGlass, Cli, Local
 from cluster.cli.framework.wait_for import WaitFor, check_handlers, finish_write
 from cluster.core.system.terminal import count_of
-from tremula.client import Client, Entry
+from tremula.client import Entry, TrioClient
+from tremula.client.api.effects import delete, increment, put
 from tremula.client.api.results import entry_from_wire
-from tremula.client.effects import delete, increment, put
 from tremula.effects import Effect, compare, txn
 from tremula.errors import LockLost
 from tremula.protocol import LINEARIZABLE, LOCAL
@@ -138,7 +138,7 @@ async def _delete(
     cli.out.print_result(f"revision {revision}", {"key": key, "revision": revision})
 
 
-async def _write(client: Client, effect: Effect, fence: str | None) -> Any:
+async def _write(client: TrioClient, effect: Effect, fence: str | None) -> Any:
     """Apply a write of one key, unless the fence fails. Return the request's result."""
     if fence is None:
         return await client.request(*effect)
@@ -153,7 +153,7 @@ async def _write(client: Client, effect: Effect, fence: str | None) -> Any:
     return results[0]
 
 
-async def _delete_all(cli: Cli, client: Client, prefix: str, *, yes: bool) -> None:
+async def _delete_all(cli: Cli, client: TrioClient, prefix: str, *, yes: bool) -> None:
     """Delete the keys with a prefix page by page, after the user confirms their number."""
     count = await client.count(prefix=prefix)
     keys = f"{count_of(count, 'key')} that begin{'s' if count == 1 else ''}"

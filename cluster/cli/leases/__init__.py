@@ -11,7 +11,7 @@ from cluster.cli.framework.lazy_commands import Lazy
 from cluster.cli.framework.paging import AllResults, MaxResults
 from cluster.cli.framework.session import BreakGlass, Cli
 from cluster.core.system.terminal import count_of
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.leases.lease import UNKNOWN_LEASE, unknown_lease
 from tremula.client.api.leases.requests import TTL_MS_DEFAULT
 from tremula.client.connection.call import is_permanent
@@ -74,7 +74,7 @@ async def _keep_alive(
 
 
 async def renew_until_gone(
-    client: Client, lease_id: int, on_change: Callable[[str | None], None]
+    client: TrioClient, lease_id: int, on_change: Callable[[str | None], None]
 ) -> None:
     """Renew a lease until the cluster says that it is gone.
 

@@ -20,7 +20,7 @@ from cluster.cli.leases import TtlOption, renew_until_gone
 from cluster.cli.processes.foreground import CommandLine, ForegroundCommand, dying_from_signals
 from cluster.cli.processes.health_checks import HealthCheck, make_probes
 from cluster.cli.processes.kept_command import find_program
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.leases.lease import UNKNOWN_LEASE, revoke_or_abandon
 from tremula.client.api.leases.requests import ttl_of
 from tremula.client.connection.call import is_permanent
@@ -92,7 +92,7 @@ async def _run(
 class _Registration:
     """A key on a lease of its own."""
 
-    _client: Client
+    _client: TrioClient
     _out: Output
     _key: str
     _value: bytes

@@ -40,7 +40,7 @@ from cluster.cli.console.output import Output
 from cluster.cli.framework.all_nodes import probe_all
 from cluster.cli.framework.session import Cli
 from cluster.cli.framework.stop_signals import until_signal
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.connection.connector import Endpoint
 from tremula.errors import NoLeader, Rejected
 from tremula.net.address import parse_address
@@ -195,14 +195,14 @@ def _plans(
     return [BenchPlan(workload=workload, **chosen, **common)]
 
 
-async def _opener(cli: Cli, to: str) -> Callable[[int], AbstractAsyncContextManager[Client]]:
+async def _opener(cli: Cli, to: str) -> Callable[[int], AbstractAsyncContextManager[TrioClient]]:
     """Return a function that opens connection number n, starting at a node of the requested
     role."""
     wanted = choose_endpoints(to, list(zip(cli.endpoints, await probe_all(cli), strict=True)))
     if not wanted:
         raise NoLeader if to == "leader" else typer.BadParameter(f"no node for --to {to}")
 
-    def open_numbered(number: int) -> AbstractAsyncContextManager[Client]:
+    def open_numbered(number: int) -> AbstractAsyncContextManager[TrioClient]:
         first = number % len(wanted)
         return cli.client(wanted[first:] + wanted[:first])
 

@@ -13,7 +13,7 @@ from cluster.cli.console.quantities import seconds_option
 from cluster.cli.console.times import show_time
 from cluster.cli.framework.session import Cli, Yes
 from cluster.core.system.terminal import count_of
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.admin.erasure import POLL_INTERVAL_S, Erasure, is_advancing
 from tremula.client.connection.call import is_permanent
 from tremula.errors import TremulaError
@@ -89,7 +89,7 @@ async def _erase(cli: Cli, what: str, yes: bool, wait_s: float, **target: Any) -
         await _follow(cli, client, {"id": erasure_id}, wait_s)
 
 
-async def _follow(cli: Cli, client: Client, erasure: Erasure, wait_s: float) -> None:
+async def _follow(cli: Cli, client: TrioClient, erasure: Erasure, wait_s: float) -> None:
     """Show the progress until no node advances, then the outcome."""
     problem = "it has started"
     with cli.out.progress(f"erasure {erasure['id']}") as show, trio.move_on_after(wait_s):
@@ -120,7 +120,7 @@ async def _follow(cli: Cli, client: Client, erasure: Erasure, wait_s: float) -> 
         )
 
 
-async def _pause_unless_done(client: Client, erasure_id: int) -> None:
+async def _pause_unless_done(client: TrioClient, erasure_id: int) -> None:
     with trio.move_on_after(POLL_INTERVAL_S):
         with suppress(TremulaError):  # the caller's next request reports it
             if (await client.erasures.wait(erasure_id))["state"] == "done":

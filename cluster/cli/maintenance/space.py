@@ -11,7 +11,7 @@ from cluster.cli.console.output import Output
 from cluster.cli.framework.all_nodes import probe_all
 from cluster.cli.framework.patterns import check_pattern
 from cluster.cli.framework.session import Cli
-from tremula.client import Client, Endpoint
+from tremula.client import Endpoint, TrioClient
 from tremula.errors import Forbidden, TremulaError
 from tremula.events.topics import did_you_mean
 from tremula.limits.keys import USAGE_ROWS_MAX, USAGE_TIMEOUT_MS
@@ -149,7 +149,7 @@ async def _find_nodes(cli: Cli) -> dict[str, Endpoint | None]:
     return {name: address and parse_address(address) for name, address in sorted(addresses.items())}
 
 
-async def _defragment(out: Output, client: Client, name: str) -> dict[str, Any]:
+async def _defragment(out: Output, client: TrioClient, name: str) -> dict[str, Any]:
     with out.progress(f"defragmenting {name}") as show:
         status: dict[str, Any] = await client.request("defrag.start")
         while status["state"] == "running":

@@ -41,7 +41,7 @@ from hooks.crontabs.crontab_import import (
     submission,
 )
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Forbidden, Rejected
 from tremula.events.topics import validate_topic
 from tremula.limits.events import LEASE_MS_MAX
@@ -200,7 +200,7 @@ def _source(file: Path) -> str:
     return os.fsencode(os.path.abspath(file)).decode(errors="backslashreplace")
 
 
-async def _remove(cli: Cli, client: Client, deleted: Iterable[Imported]) -> list[str]:
+async def _remove(cli: Cli, client: TrioClient, deleted: Iterable[Imported]) -> list[str]:
     """Remove the schedules of deleted lines, and return their names."""
     removed = []
     for schedule in deleted:
@@ -211,7 +211,7 @@ async def _remove(cli: Cli, client: Client, deleted: Iterable[Imported]) -> list
     return removed
 
 
-async def _add(client: Client, step: ImportStep, source: str, writes_handlers: bool) -> str:
+async def _add(client: TrioClient, step: ImportStep, source: str, writes_handlers: bool) -> str:
     """Create or update the schedule of a line, and return the result to show."""
     entry, previous, timing = step.entry, step.previous, step.entry.timing
     if step.is_name_taken:
@@ -235,7 +235,7 @@ async def _add(client: Client, step: ImportStep, source: str, writes_handlers: b
     return "made" if is_new else "as it was" if is_same else "changed"
 
 
-async def _has_verified_old_handler(client: Client, step: ImportStep) -> bool:
+async def _has_verified_old_handler(client: TrioClient, step: ImportStep) -> bool:
     """Return whether a line can keep the job name that an earlier release gave it.
 
     Job names now include a digest of the line. The old name is safe if the node's handler for it
@@ -253,7 +253,7 @@ async def _has_verified_old_handler(client: Client, step: ImportStep) -> bool:
     return definition["job"] == entry.label and is_handler_of(entry, definition)
 
 
-async def _cancel_outdated_jobs(cli: Cli, client: Client, queue: str) -> None:
+async def _cancel_outdated_jobs(cli: Cli, client: TrioClient, queue: str) -> None:
     """Cancel the waiting jobs of changed and deleted lines: an old handler would still run them.
 
     They are found in the queue, so this also completes an import that was interrupted.

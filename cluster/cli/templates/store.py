@@ -22,7 +22,7 @@ from hooks.templates.store import (
     TooMuchData,
     View,
 )
-from tremula.client.api.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Forbidden, Rejected, TremulaError
 from tremula.protocol import LINEARIZABLE, prefix_range
 
@@ -38,7 +38,7 @@ class ClusterStore(Store):
     """Reads through a client. With a nursery, it sets `changed` when that data changes."""
 
     def __init__(
-        self, client: Client, limits: HookLimits, nursery: trio.Nursery | None = None
+        self, client: TrioClient, limits: HookLimits, nursery: trio.Nursery | None = None
     ) -> None:
         self.changed = trio.Event()  # the owner replaces it before each render
         self._client = client

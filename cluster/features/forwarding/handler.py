@@ -35,7 +35,7 @@ from cluster.features.forwarding.plan import (
 )
 from cluster.features.forwarding.target import TargetCluster, retry_target_errors
 from hooks.configuration.definition import group_name
-from tremula.client import Client, ClientOptions
+from tremula.client import ClientOptions, TrioClient
 from tremula.client.api.client import make_client
 from tremula.client.connection.connector import parse_endpoints
 from tremula.errors import Compacted, Rejected, TremulaError
@@ -51,7 +51,7 @@ from tremula.runtime.api.exceptions import TryAgain
 from tremula.runtime.calls.async_contexts import AsyncHookContext
 from tremula.values.encoding import decode_secret
 
-ClientOf = Callable[[Mapping[str, Any]], Awaitable[Client]]
+ClientOf = Callable[[Mapping[str, Any]], Awaitable[TrioClient]]
 _TARGET: Final = (
     "target_cluster", "target_token_file", "target_ca", "target_certificate", "target_key",
 )  # fmt: skip
@@ -120,7 +120,7 @@ class Forwarder:
             )
 
     async def _report_second_routes(
-        self, context: AsyncHookContext, client: Client, target_id: str
+        self, context: AsyncHookContext, client: TrioClient, target_id: str
     ) -> None:
         """Warn once a minute about relaying for a cluster that has another route to the target.
 
@@ -183,7 +183,7 @@ def _position_key(cluster_id: str, handler: str) -> str:
     return f"{POSITION_PREFIX}{cluster_id}/{handler}"
 
 
-async def _inherited_position(client: Client, context: AsyncHookContext) -> ForwardPosition:
+async def _inherited_position(client: TrioClient, context: AsyncHookContext) -> ForwardPosition:
     """Start a restored cluster after the restored events that its ancestors have forwarded.
 
     Raises Closed if the target has closed itself to them.
@@ -199,7 +199,7 @@ async def _inherited_position(client: Client, context: AsyncHookContext) -> Forw
 class _OpenClient(NamedTuple):
     """An open client and the credentials that it was created with."""
 
-    client: Client
+    client: TrioClient
     tls: SSLContext | None
     credentials: tuple[object, ...]
     nursery: trio.Nursery
@@ -217,7 +217,7 @@ class TargetClients:
         self._lock = trio.Lock()
         self._open: dict[tuple[object, ...], _OpenClient] = {}
 
-    async def get(self, settings: Mapping[str, Any]) -> Client:
+    async def get(self, settings: Mapping[str, Any]) -> TrioClient:
         """Return the target's client. Raise TryAgain if a credential file is missing or invalid."""
         target = tuple(settings[name] for name in _TARGET)
         async with self._lock:

@@ -20,7 +20,7 @@ from typing import Any
 import outcome
 import trio
 
-from tremula.client.api.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.requesting import in_ms
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.connection.dispatcher import Dispatcher
@@ -42,9 +42,9 @@ class SameThreadClient(AsyncioClient):
         """The core of the client, for calls and streams whose callbacks run in this thread."""
         return self._client().dispatcher
 
-    def _client(self) -> Client:
+    def _client(self) -> TrioClient:
         """Return the trio client, and let asyncio flush the writes of a new connection."""
-        client: Client = self._resolve()[1]
+        client: TrioClient = self._resolve()[1]
         link = client.dispatcher.link
         if link is not None and link is not self._link:
             self._link = link

@@ -20,7 +20,7 @@ from cluster.gateway.protocol.preconditions import Preconditions, Tags, conditio
 from cluster.gateway.protocol.problems import problem
 from cluster.gateway.requests.arguments import arguments_of, effects_of
 from cluster.gateway.requests.route_call import RouteCall, json_response
-from tremula.client.effects import lease_id
+from tremula.client.api.effects import lease_id
 from tremula.errors import Malformed, Rejected, TremulaError
 from tremula.protocol import INTEGER_MAX, prefix_range
 from tremula.values.lease_ids import format_lease_id

@@ -7,9 +7,9 @@ from starlette.responses import Response
 
 from cluster.gateway.protocol.headers import forwarded_prefix
 from cluster.gateway.requests.route_call import PREFIX, RouteCall, json_response
+from tremula.client.api.effects import lease_id
 from tremula.client.api.leases.lease import unknown_lease
 from tremula.client.api.leases.requests import ttl_of
-from tremula.client.effects import lease_id
 from tremula.values.lease_ids import format_lease_id
 
 

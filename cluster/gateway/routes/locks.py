@@ -13,8 +13,8 @@ from starlette.responses import Response
 from cluster.gateway.protocol.bodies import bytes_of, text_of
 from cluster.gateway.protocol.headers import ENDS_AT_EOF
 from cluster.gateway.requests.route_call import RouteCall, json_response
+from tremula.client.api.effects import lease_id
 from tremula.client.api.locks import Contender, LockOptions
-from tremula.client.effects import lease_id
 from tremula.client.facades.asyncio_coordination import AsyncioHeldLock, AsyncioLock
 from tremula.errors import Malformed, Stopping, partly_applied_if
 from tremula.values.lease_ids import format_lease_id

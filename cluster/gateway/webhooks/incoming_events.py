@@ -15,7 +15,7 @@ from tremula.errors import Rejected
 from tremula.protocol import INTERNAL_KEY_PREFIX
 
 if TYPE_CHECKING:
-    from tremula.client import Client
+    from tremula.client import TrioClient
     from tremula.client.asyncio import AsyncioClient
 
 RECEIVED_PREFIX: Final = f"{INTERNAL_KEY_PREFIX}received/"
@@ -36,7 +36,7 @@ class Published(NamedTuple):
 
 
 async def publish_once(
-    client: Client | AsyncioClient,
+    client: TrioClient | AsyncioClient,
     path: str,
     delivery_id: str,
     event: Effect,
@@ -74,7 +74,7 @@ def _record_key(text: str) -> str:
 
 
 async def remember_reply(
-    client: Client | AsyncioClient, published: Published, reply: bytes, *, timeout_ms: int
+    client: TrioClient | AsyncioClient, published: Published, reply: bytes, *, timeout_ms: int
 ) -> None:
     """Store a reply for later retries, because the cluster deletes a fetched reply."""
     value = _REPLIED + reply

@@ -20,7 +20,7 @@ from simulation.node.environment import Environment
 from simulation.node.hosts import client_host
 from simulation.node.workloads import Workload
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.events.subscription import Subscription
 from tremula.errors import Compacted, DefiniteError, TremulaError
 from tremula.events.event import Event
@@ -120,7 +120,7 @@ class LoopingClient(Actor[W]):
         await trio.sleep(seconds)
 
     @abstractmethod
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         """Send a request and record its outcome."""
 
     async def call(self, what: str, request: Awaitable[Any]) -> RequestResult:
@@ -136,7 +136,7 @@ class LoopingClient(Actor[W]):
         self.record(ended)
         return response
 
-    async def send(self, client: Client, name: str, *args: object) -> RequestResult:
+    async def send(self, client: TrioClient, name: str, *args: object) -> RequestResult:
         """Send one request, and return its outcome."""
         request = client.request(name, args, timeout_ms=self.timeout_ms())
         return await self.call(f"{name} {list(args)}", request)
@@ -179,7 +179,7 @@ class RoundsClient(LoopingClient[W]):
                     await self.think(random.random() * (pause_s / 2 if is_lagging else pause_s * 2))
                     await self.operate(client)
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         """Play the next round, or try to finish."""
         is_over = trio.current_time() > self.world.options.safety_s + OVERTIME_S
         if self._rounds < self.ROUNDS and not is_over:
@@ -189,11 +189,11 @@ class RoundsClient(LoopingClient[W]):
             self.stopped = await self.finish(client)
 
     @abstractmethod
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """Send the requests of one round."""
 
     @abstractmethod
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """Make progress on the remaining work, and return whether none is left."""
 
     def timeout_ms(self) -> int:
@@ -218,7 +218,7 @@ class FollowingClient(Actor[W]):
                     except Compacted as gap:
                         self.on_compacted(gap.first_revision)
 
-    async def _follow(self, client: Client) -> None:
+    async def _follow(self, client: TrioClient) -> None:
         async with self.subscribe(client) as events:
             async for event in events:
                 before, self.newest = self.newest, event.revision
@@ -227,7 +227,7 @@ class FollowingClient(Actor[W]):
                 await self.on_event(event, before)
 
     @abstractmethod
-    def subscribe(self, client: Client) -> AbstractAsyncContextManager[Subscription]:
+    def subscribe(self, client: TrioClient) -> AbstractAsyncContextManager[Subscription]:
         """Subscribe to the events after `newest`."""
 
     @abstractmethod
@@ -262,7 +262,7 @@ class RestartingClient(Actor[W]):
             self.record("crashes" if crashes else "leaves")
 
     @abstractmethod
-    async def consume(self, client: Client, leaves: trio.CancelScope) -> None:
+    async def consume(self, client: TrioClient, leaves: trio.CancelScope) -> None:
         """Consume inside the scope `leaves`, which is cancelled when the process should leave
         cleanly."""
 

@@ -8,7 +8,7 @@ verdict, argument]`. The verdict `forget` is never sent: the worker lets that le
 from typing import Any, Final
 
 from simulation.node.workloads.clients import RoundsClient
-from tremula.client import Client
+from tremula.client import TrioClient
 
 DONE: Final = "worked.done"
 BYTES_MAX: Final = 1 << 20
@@ -29,7 +29,7 @@ class PlainWorker:
         self._leased: list[tuple[int, int]] = []  # (id, token)
         self._old: list[tuple[int, int]] = []  # settled or forgotten
 
-    async def work(self, client: Client) -> None:
+    async def work(self, client: TrioClient) -> None:
         """Settle some of its deliveries, and fetch more."""
         random, chance = self._random, self._random.random()
         if chance < 0.03 and self._may_leave:
@@ -44,7 +44,7 @@ class PlainWorker:
             client, random.choice((1, 3, 6, 12)), random.choice((1, *[BYTES_MAX] * 9))
         )
 
-    async def drain(self, client: Client) -> None:
+    async def drain(self, client: TrioClient) -> None:
         """Complete all that it can get, for as long as it gets more."""
         while True:
             await self._fetch(client, 100, BYTES_MAX)
@@ -54,7 +54,7 @@ class PlainWorker:
                 return
             await self._send(client, "group.settle", self._group, self._member, answers, [])
 
-    async def _fetch(self, client: Client, count: int, bytes_max: int) -> None:
+    async def _fetch(self, client: TrioClient, count: int, bytes_max: int) -> None:
         group, member = self._group, self._member
         if not self._has_joined:
             answer = await self._send(client, "group.join", group, member, 3_000)
@@ -67,7 +67,7 @@ class PlainWorker:
             events = [event for _, event in delivered if not isinstance(event, int)]
             self._leased += [(event[0], token) for event in events]
 
-    async def _settle_some(self, client: Client) -> None:
+    async def _settle_some(self, client: TrioClient) -> None:
         random = self._random
         chosen = dict(each for each in self._leased if random.random() < 0.65)
         if self._old and random.random() < 0.3:

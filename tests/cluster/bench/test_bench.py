@@ -33,13 +33,13 @@ from cluster.bench.workload import (
 )
 from cluster.cli.maintenance.bench import choose_endpoints
 from hooks.handlers.inprocess import InlineRunner
-from hooks.registry import Registry
 from tests.hooks.workbench import ListLog, attempt, definition
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.connection.call import Done
 from tremula.errors import Timeout
 from tremula.events.event import Event
 from tremula.runtime.calls.outcomes import Succeeded
+from tremula.runtime.loading.registry import Registry
 
 
 @given(st.lists(st.floats(0, 1e6), min_size=1, max_size=50), st.floats(0.1, 100.0))
@@ -159,7 +159,7 @@ async def test_each_request_of_a_closed_loop_is_timed_on_its_own(
     monkeypatch.setattr(driving, "perf_counter", trio.current_time)
     client = AlternatingLatencyClient(nursery)
     result = await driving.run(
-        BenchPlan(depth=4, warm_up_s=0.5, seconds=60.0), [cast(Client, client)]
+        BenchPlan(depth=4, warm_up_s=0.5, seconds=60.0), [cast(TrioClient, client)]
     )
     assert client.in_flight == client.in_flight_max == 4
     assert set(result.latency_ms.values()) - {result.latency_ms["mean"]} == {1000.0, 3000.0}

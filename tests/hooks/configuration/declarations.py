@@ -3,7 +3,7 @@
 from typing import Any
 
 from hooks.configuration.handlers import parse_handler
-from hooks.registry import RegisteredFunction
+from tremula.runtime.loading.registry import RegisteredFunction
 
 
 def function(handler_id: str, pattern: str | None = None, **options: object) -> RegisteredFunction:

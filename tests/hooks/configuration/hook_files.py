@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-HOOK = "from hooks.registry import hook\n\n@hook('orders.*')\ndef {name}(context): ...\n"
+HOOK = "from tremula import hook\n\n@hook('orders.*')\ndef {name}(context): ...\n"
 HANDLER = '[[handlers]]\npattern = "orders.*"\ntype = "shell"\ncommand = "true"\n'
 
 

@@ -21,8 +21,8 @@ from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.terms import Path
 from hooks.limits import HookLimits
-from hooks.registry import RegisteredFunction
 from tests.hooks.configuration.declarations import function
+from tremula.runtime.loading.registry import RegisteredFunction
 
 SHELL = {"pattern": "hooks.kv.*", "type": "shell", "command": "notify"}
 PYTHON = {"pattern": "hooks.kv.*", "type": "in_process"}

@@ -10,8 +10,8 @@ from hooks.configuration.handlers import parse_handler
 from hooks.configuration.sections import HooksConfig, ShellRules
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.terms import OnFailure
-from hooks.registry import RegisteredFunction
 from tests.hooks.configuration.declarations import function, problems_of
+from tremula.runtime.loading.registry import RegisteredFunction
 
 SHELL = {"name": "h", "pattern": "hooks.kv.*", "type": "shell", "command": "notify"}
 PYTHON = {"name": "h", "pattern": "hooks.kv.*", "type": "in_process", "handler_id": "f"}

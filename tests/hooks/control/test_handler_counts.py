@@ -7,12 +7,12 @@ import pytest
 from cluster.features.support.diagnosis import state_findings
 from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.control import counted_hooks
-from tremula.client.api.client import Client
+from tremula.client import TrioClient
 
 COUNTS = ("lag", "completed", "dead_letters_held", "dead_letters_ever")
 
 
-async def counts(client: Client, handler: str) -> tuple[int, ...]:
+async def counts(client: TrioClient, handler: str) -> tuple[int, ...]:
     """Return a handler's counts, after checking that all requests agree on them."""
     (listed,) = await client.hooks.list(search=handler)
     info = await client.hooks.info(handler)

@@ -8,7 +8,7 @@ import pytest
 from simulation.node.machine import Machine
 from simulation.testing import Cluster, SimulatedCluster
 from tremula import GiveUp, HookContext, hook, publish, respond
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import Effect
 
 PROMPT_S = 1.0  # of virtual time, on the simulator's slow links
@@ -67,36 +67,36 @@ async def refuse(context: HookContext) -> None:
     raise GiveUp("never")
 
 
-async def get_reply(client: Client, key: str) -> None:
+async def get_reply(client: TrioClient, key: str) -> None:
     assert await client.emit_and_wait("call", b"", key=key)
 
 
-async def get_reply_after_another_hook(client: Client, key: str) -> None:
+async def get_reply_after_another_hook(client: TrioClient, key: str) -> None:
     assert await client.emit_and_wait("ordered", b"", key=key)
 
 
-async def see_the_end_of_a_chain(client: Client, key: str) -> None:
+async def see_the_end_of_a_chain(client: TrioClient, key: str) -> None:
     await client.publish("chain", b"", key=key)
     while await client.get(f"done/{key}") is None:
         continue
 
 
-async def see_a_dead_letter(client: Client, key: str) -> None:
+async def see_a_dead_letter(client: TrioClient, key: str) -> None:
     before = (await client.group("hook.refuse").describe())["dead"]
     await client.publish("bad", b"", key=key)
     while (await client.group("hook.refuse").describe())["dead"] == before:
         continue
 
 
-async def wait_without_effects(client: Client, key: str) -> None:
+async def wait_without_effects(client: TrioClient, key: str) -> None:
     await client.wait_handled("quiet", await client.publish("quiet", b"", key=key))
 
 
-async def wait_for_all_nodes(client: Client, key: str) -> None:
+async def wait_for_all_nodes(client: TrioClient, key: str) -> None:
     await client.wait_handled("everywhere", await client.publish("everywhere", b"", key=key))
 
 
-async def wait_for_a_hook_on_keys(client: Client, key: str) -> None:
+async def wait_for_a_hook_on_keys(client: TrioClient, key: str) -> None:
     await client.wait_handled("mirror", await client.put(f"source/{key}", b"1"))
 
 
@@ -114,7 +114,7 @@ async def wait_for_a_hook_on_keys(client: Client, key: str) -> None:
         wait_for_a_hook_on_keys,
     ],
 )
-def test_a_result_waits_for_no_timer(path: Callable[[Client, str], Awaitable[None]]) -> None:
+def test_a_result_waits_for_no_timer(path: Callable[[TrioClient, str], Awaitable[None]]) -> None:
     """Whichever node owns the key."""
 
     async def scenario(cluster: Cluster) -> None:

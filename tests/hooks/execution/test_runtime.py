@@ -13,7 +13,6 @@ from hooks.configuration.sections import LoadProblem
 from hooks.control.queries import list_handlers
 from hooks.execution.generation import HookEnvironment, problems_by_name
 from hooks.execution.runtime import HookRuntime, HooksRefused
-from hooks.registry import Registry
 from pubsub import group_reads
 from tests.harness.process_state import is_alive
 from tests.harness.waiting import until
@@ -21,6 +20,7 @@ from tests.hooks.execution.runtimes import LIMITS, running
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
+from tremula.runtime.loading.registry import Registry
 
 SAMPLES = "tests.hooks.sample_handlers"
 

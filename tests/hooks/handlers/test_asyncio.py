@@ -10,13 +10,13 @@ import trio
 
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
-from hooks.registry import Registry
 from tests.harness.waiting import TIMEOUT_S, until
 from tests.hooks.handlers.host_attempts import TIMED_OUT, overrun, run, running, write
 from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition
 from tremula import HookContext, hook, put
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Postponed, Succeeded
+from tremula.runtime.loading.registry import Registry
 
 HANDLERS = """
 import asyncio, os, sys, time, trio

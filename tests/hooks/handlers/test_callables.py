@@ -8,7 +8,6 @@ import trio
 
 from hooks.attempts.runner import Runner
 from hooks.handlers.inprocess import InlineRunner
-from hooks.registry import Registry
 from tests.hooks import callable_kinds
 from tests.hooks.callable_kinds import NOT_RUN, REFUSED, RUNNABLE
 from tests.hooks.hosts import make_host
@@ -16,6 +15,7 @@ from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tremula.effects import put
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
+from tremula.runtime.loading.registry import Registry
 
 
 @pytest.fixture(params=["inline", "host"])

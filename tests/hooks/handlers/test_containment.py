@@ -17,7 +17,7 @@ from tests.harness.process_state import is_alive
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.hooks.handlers.harmful_handlers import GIANT_BYTES, LONG_TIMEOUT_MS, TIMEOUT_MS
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Rejected
 from tremula.limits.events import EFFECT_HOPS_MAX
 
@@ -94,7 +94,7 @@ def make_cluster(folder: Path, *, tls: bool = False) -> RealCluster:
     return RealCluster(folder, ("a",), tls=tls, settings=settings, environment=environment)
 
 
-async def dead_letter_error(client: Client, handler: str) -> str:
+async def dead_letter_error(client: TrioClient, handler: str) -> str:
     """Wait for the handler's only dead letter, and return its error."""
 
     async def ask() -> list[dict[str, Any]]:
@@ -107,7 +107,7 @@ async def dead_letter_error(client: Client, handler: str) -> str:
     return str(letter["error"])
 
 
-async def check_good_handler(client: Client, key: str) -> None:
+async def check_good_handler(client: TrioClient, key: str) -> None:
     """Publish an event and wait until the good handler has handled it."""
     await client.publish("harm.good", b"", key=key)
 
@@ -259,13 +259,13 @@ async def test_a_handler_that_feeds_itself_through_its_client_is_stopped(tmp_pat
         assert [event.hops for event in events] == list(range(EFFECT_HOPS_MAX + 1))
 
 
-async def completed(client: Client, handler: str) -> None:
+async def completed(client: TrioClient, handler: str) -> None:
     """Wait until a handler has completed its one event."""
     row = await until_handler_finished(client, handler)
     assert row["completed"] == 1, await dead_letter_error(client, handler)
 
 
-async def until_handler_finished(client: Client, handler: str) -> dict[str, Any]:
+async def until_handler_finished(client: TrioClient, handler: str) -> dict[str, Any]:
     async def ask() -> dict[str, Any] | None:
         rows = await client.request("hooks.metrics")
         (row,) = [row for row in rows if row["handler"] == handler]

@@ -305,7 +305,7 @@ async def test_unserializable_options_do_not_affect_other_handlers(tmp_path: Pat
     """They are replaced by a value that no option accepts."""
     file = tmp_path / "odd.py"
     file.write_text(
-        "from hooks.registry import hook\n"
+        "from tremula import hook\n"
         "@hook('x', priority=object(), retry_count=2**70, timeout_ms=5)\ndef odd(context): ...\n"
         "@hook(5, name=[])\ndef odder(context): ...\n"
         "@hook('x')\ndef good(context): ...\n"

@@ -12,7 +12,6 @@ from hooks.attempts.runner import Runner
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
 from hooks.ports import ClientFactory
-from hooks.registry import Registry
 from tests.harness.waiting import TIMEOUT_S
 from tests.hooks import sample_handlers
 from tests.hooks.handlers import sample_clients
@@ -21,6 +20,7 @@ from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tremula.effects import put
 from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
+from tremula.runtime.loading.registry import Registry
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 KINDS = ("inline", "host")

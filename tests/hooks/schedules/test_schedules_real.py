@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import publish, put
 
 EVERY_MS = 1_000
@@ -14,7 +14,7 @@ SCHEDULES = 40
 TIMES = 10
 
 
-async def add_schedules(client: Client) -> list[tuple[str, int]]:
+async def add_schedules(client: TrioClient) -> list[tuple[str, int]]:
     """Add schedules that fire a fixed number of times, and return all of their slots."""
     slots = []
     for number in range(SCHEDULES):

@@ -11,7 +11,7 @@ import trio
 
 from simulation.node.hook_worker import Handle, HookWorker
 from simulation.testing import Cluster, SimulatedCluster
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome
 from tremula.runtime.runner.protocol import AttemptRequest
@@ -41,7 +41,7 @@ class Worker(HookWorker):
 class Teams:
     """A cluster with access control, and its administrator."""
 
-    admin: Client
+    admin: TrioClient
 
     def __init__(self, cluster: Cluster, stack: AsyncExitStack, nursery: trio.Nursery) -> None:
         self.cluster = cluster
@@ -50,7 +50,7 @@ class Teams:
         self._stack = stack
         self._numbers = count(100)
 
-    async def connect(self, token: str | None, node: str | None = None) -> Client:
+    async def connect(self, token: str | None, node: str | None = None) -> TrioClient:
         opened = self.cluster._run.open_client(
             next(self._numbers), Random(1), first=node, token=token
         )

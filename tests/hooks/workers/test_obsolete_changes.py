@@ -9,12 +9,12 @@ import trio
 from pubsub.consumer_groups import checkpoint
 from simulation.testing import Cluster, SimulatedCluster
 from tremula import AsyncHookContext, Change, Effect, Snooze, effects, hook
-from tremula.client import Client
+from tremula.client import TrioClient
 
 REFUSED = effects.put("k", b"", lease=404)
 
 
-def total_after(function: Any, write: Callable[[Client], Awaitable[object]]) -> int | None:
+def total_after(function: Any, write: Callable[[TrioClient], Awaitable[object]]) -> int | None:
     async def scenario(cluster: Cluster) -> int | None:
         async with cluster.client() as client:
             await cluster.settle()
@@ -51,7 +51,7 @@ def test_the_failure_of_an_obsolete_change_drops_no_valid_one() -> None:
             raise ConnectionError
         return REFUSED if change.new == 1 else effects.put("total", change.new)
 
-    async def write(client: Client) -> None:
+    async def write(client: TrioClient) -> None:
         await client.batch([effects.put("n/a", value) for value in (1, 2, 3)])
         await trio.sleep(1)
         await client.put("n/a", 4)

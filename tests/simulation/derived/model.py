@@ -23,7 +23,7 @@ from simulation.testing import Cluster, SimulatedCluster
 from tests.simulation.derived.application import KINDS, TROUBLES, Application, Release
 from tests.simulation.derived.workers import Worker
 from tremula import Effect, effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Rejected
 from tremula.events.key_changes import KEY_CHANGED
 
@@ -66,7 +66,7 @@ class Model:
     """The application's writer and operator."""
 
     def __init__(
-        self, cluster: Cluster, client: Client, random: Random, operations: tuple[str, ...]
+        self, cluster: Cluster, client: TrioClient, random: Random, operations: tuple[str, ...]
     ) -> None:
         self._cluster = cluster
         self._client = client

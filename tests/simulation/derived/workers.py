@@ -7,7 +7,7 @@ import trio
 
 from simulation.node.hook_worker import CURRENT_CALL, HookWorker
 from tremula import HookContext
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.attempt import call_async
 from tremula.runtime.calls.deadlines import Deadline
@@ -20,7 +20,7 @@ from tremula.runtime.runner.protocol import AttemptRequest
 class Worker(HookWorker):
     """Its hooks use the client of its session, unless another one is given."""
 
-    def __init__(self, module: ModuleType, client: Client | None = None) -> None:
+    def __init__(self, module: ModuleType, client: TrioClient | None = None) -> None:
         self._handlers = find_hooks([module])
         self._client = self._own_client = client
         declarations: list[Any] = [each[0].declaration for each in self._handlers.values()]
@@ -32,7 +32,7 @@ class Worker(HookWorker):
         assert not self.refusals, self.refusals
         return self.is_ready and not any(self.standby.values())
 
-    async def serve(self, client: Client) -> None:
+    async def serve(self, client: TrioClient) -> None:
         self._client = self._own_client or client
         await super().serve(client)
 

@@ -23,7 +23,7 @@ from simulation.testing import Cluster, SimulatedCluster
 from tests.simulation.derived.workers import Worker
 from tests.simulation.month.application import EXPIRED, KINDS, Receiver, Release, Shop
 from tremula import publish
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.jobs.work.worker import work
 from tremula.errors import JobFailed
 
@@ -65,7 +65,7 @@ def run(seed: int, operations: Sequence[str] = OPERATIONS, days: int = DAYS) -> 
 class Model:
     """The shop's customers, developers and operator."""
 
-    def __init__(self, cluster: Cluster, client: Client, random: Random) -> None:
+    def __init__(self, cluster: Cluster, client: TrioClient, random: Random) -> None:
         self._cluster = cluster
         self._client = client
         self._random = random
@@ -424,5 +424,5 @@ class Model:
         return self._receiver.accepted
 
 
-async def _work(queue: str, functions: list[Any], stop: trio.Event, client: Client) -> None:
+async def _work(queue: str, functions: list[Any], stop: trio.Event, client: TrioClient) -> None:
     await work(client, queue, functions, stop, {"concurrency": 4})

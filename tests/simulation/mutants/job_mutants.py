@@ -22,8 +22,7 @@ from pubsub.jobs import changes, moving, removing, submitting
 from tests.simulation.mutants.mutant import Mutant, edit
 from tests.simulation.mutants.node_mutants import any_token_settles
 from tests.simulation.mutants.webhook_mutants import QUIET
-from tremula.client.api.jobs import JobHandle
-from tremula.client.api.jobs.handle import Job
+from tremula import TrioJob, TrioJobHandle
 from tremula.client.api.jobs.work.worker import Work
 from tremula.jobs import unique_keys
 from tremula.jobs.backoff import Backoff
@@ -291,7 +290,7 @@ JOB_MUTANTS = [
         "after its timeout|was settled with nack", pinned=HANDLERS,
     ),
     Mutant(
-        edit("giving_up_only_fails_the_attempt", Job._send_outcome,
+        edit("giving_up_only_fails_the_attempt", TrioJob._send_outcome,
              "outcome.final", "False"),
         "was settled with nack", pinned=HANDLERS,
     ),
@@ -324,7 +323,7 @@ JOB_MUTANTS = [
         "unique keys do not follow", pinned={**JOBS, **QUIET},
     ),
     Mutant(
-        edit("a_cancelled_job_has_a_result", JobHandle.wait, "!= COMPLETED", "== 'dead'"),
+        edit("a_cancelled_job_has_a_result", TrioJobHandle.wait, "!= COMPLETED", "== 'dead'"),
         "the outcome of waiting", pinned={**JOBS, **QUIET, "think_s": 0.02},
     ),
     Mutant(

@@ -9,9 +9,9 @@ from cluster.core.raft.clock import ClusterClock
 from cluster.features.leases import operations, table
 from cluster.features.locks import queue
 from tests.simulation.mutants.mutant import Mutant, edit
-from tremula.client.api.leases.lease import Lease
+from tremula import TrioHeldLock
+from tremula.client import TrioLease
 from tremula.client.api.locks import Election
-from tremula.client.api.locks.held_lock import HeldLock
 from tremula.client.connection.renewer import Renewer
 
 CALM = {
@@ -85,7 +85,7 @@ LEASE_MUTANTS = [
         "was lost in a healthy cluster", pinned=LEASE_PROBE,
     ),
     Mutant(
-        edit("a_block_does_not_revoke_its_lease", Lease.aclose, "is None:", "is not None:"),
+        edit("a_block_does_not_revoke_its_lease", TrioLease.aclose, "is None:", "is not None:"),
         "was not revoked", pinned=LEASE_PROBE,
     ),
     Mutant(
@@ -120,11 +120,11 @@ LEASE_MUTANTS = [
         "no event reports the end|too many holders", pinned=LOCKS,
     ),
     Mutant(
-        edit("a_holder_runs_past_its_deadline", HeldLock._lose, "self.on_lost()", "pass"),
+        edit("a_holder_runs_past_its_deadline", TrioHeldLock._lose, "self.on_lost()", "pass"),
         "kept running", pinned=LOCKS,
     ),
     Mutant(
-        edit("a_check_passes_after_a_pause", HeldLock.check, "self.lost or ", ""),
+        edit("a_check_passes_after_a_pause", TrioHeldLock.check, "self.lost or ", ""),
         "passed a check", pinned=LOCKS,
     ),
     Mutant(

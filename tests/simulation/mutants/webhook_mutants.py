@@ -17,7 +17,7 @@ from hooks.webhooks import state as webhook_state
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state import group_settings
 from tests.simulation.mutants.mutant import Mutant, edit
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import Effect, put
 
 QUIET = {
@@ -33,7 +33,7 @@ def a_replay_is_looked_for_first(patch: pytest.MonkeyPatch) -> None:
     """The check for a duplicate and the publish are separate requests."""
 
     async def publish_in_two_steps(
-        client: Client,
+        client: TrioClient,
         path: str,
         known_by: str,
         event: Effect,

@@ -12,7 +12,7 @@ from simulation.node.workloads.maintenance.operator import Operator
 from simulation.node.world import World
 from simulation.violation import Violation
 from tests.simulation.scripted import Scripted, leader, until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import DiskFull, Rejected, Timeout
 from tremula.limits.keys import INTEGER_MAX
 
@@ -168,7 +168,7 @@ def test_a_run_waits_for_a_node_whose_disk_is_new() -> None:
     Scripted(script, "subscribers").run()
 
 
-async def refused(client: Client) -> list[str]:
+async def refused(client: TrioClient) -> list[str]:
     """Write until the cluster rejects a write, and return the nodes named as full."""
     for number in range(200):
         try:

@@ -258,7 +258,7 @@ def test_imported_modules_can_be_reloaded_per_node(
     (tmp_path / "shop" / "__init__.py").write_text("")
     (tmp_path / "shop" / "cache.py").write_text("seen = []\n")
     (tmp_path / "shop" / "hooks.py").write_text(
-        "from hooks.registry import hook\n"
+        "from tremula import hook\n"
         "from shop import cache\n"
         "def tell(count): pass\n"
         "@hook('t', start='earliest')\n"

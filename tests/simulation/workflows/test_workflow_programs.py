@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from hooks.registry import Registry
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.jobs.workflows import RUNS, Workflows
@@ -16,6 +15,7 @@ from simulation.testing.virtual_loop import VirtualLoop
 from simulation.workflows.called_hook import program_step
 from simulation.workflows.case import Case
 from simulation.workflows.interpreter import workflows_for
+from tremula.runtime.loading.registry import Registry
 from tremula.runtime.tasks.callables import ON_ASYNCIO
 
 

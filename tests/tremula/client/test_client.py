@@ -11,7 +11,7 @@ from tests.cluster.client_cluster import (
     cluster_of,
 )
 from tests.harness.waiting import until
-from tremula.client import ClientOptions, Entry, open_client
+from tremula.client import ClientOptions, Entry, open_trio_client
 from tremula.client.connection.call import ClientCall
 from tremula.client.connection.window import SequenceWindow
 from tremula.errors import (
@@ -235,7 +235,7 @@ async def test_an_unserializable_request_fails_alone(unsendable: Any) -> None:
 async def test_a_client_can_be_opened_in_a_cancelled_scope() -> None:
     """The block is cancelled, and the client's shielded tasks end with it."""
     with trio.move_on_after(0) as scope:
-        async with open_client("127.0.0.1:1"):
+        async with open_trio_client("127.0.0.1:1"):
             await trio.sleep_forever()
     assert scope.cancelled_caught
 
@@ -273,5 +273,5 @@ async def test_closing_fails_all_pending_requests() -> None:
 async def test_a_client_needs_an_endpoint() -> None:
     """An empty list is a programming error."""
     with pytest.raises(ValueError, match="at least one endpoint"):
-        async with open_client([]):
+        async with open_trio_client([]):
             pass

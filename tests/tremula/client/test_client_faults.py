@@ -14,7 +14,7 @@ from tests.harness.job_workers import open_relay
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import TIMEOUT_S, until
 from tremula import open_client
-from tremula.client import Client, ClientOptions
+from tremula.client import ClientOptions, TrioClient
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +39,7 @@ asyncio.run(main())
 """
 
 
-async def until_all_advance(client: Client) -> None:
+async def until_all_advance(client: TrioClient) -> None:
     async def values() -> list[int]:
         return [int((await client.get(f"{kind}/value")).value) for kind in KINDS]
 

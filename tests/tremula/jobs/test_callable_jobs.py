@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from hooks.registry import Registry, marked
 from tremula import JobContext, job, submit
+from tremula.runtime.loading.declarations import marked
+from tremula.runtime.loading.registry import Registry
 from tremula.testing import FakeCluster
 from tremula.workflows.starting import start_child
 

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from hooks.registry import Registry, marked
 from tremula import start_workflow, submit
 from tremula.runtime.calls.results import result_type
+from tremula.runtime.loading.declarations import marked
+from tremula.runtime.loading.registry import Registry
 from tremula.testing import FakeCluster
 from tremula.values.typed_json import decode
 

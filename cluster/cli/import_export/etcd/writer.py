@@ -7,7 +7,7 @@ import trio
 
 from cluster.cli.import_export.batches import BATCH_BYTES_MAX
 from cluster.cli.import_export.etcd.snapshot import Progress, Snapshot
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import Effect, put
 from tremula.errors import Rejected
 from tremula.limits.keys import LEASE_RENEW_IDS_MAX, LEASES_MAX
@@ -19,7 +19,7 @@ GRANTS_IN_FLIGHT: Final = 64
 RENEWALS_PER_TTL: Final = 4
 
 
-async def raise_revision(client: Client, snapshot: Snapshot) -> None:
+async def raise_revision(client: TrioClient, snapshot: Snapshot) -> None:
     """Make the cluster's revisions continue above the source's."""
     while True:
         try:
@@ -31,7 +31,7 @@ async def raise_revision(client: Client, snapshot: Snapshot) -> None:
 
 
 async def write_snapshot(
-    client: Client,
+    client: TrioClient,
     snapshot: Snapshot,
     write: Callable[[Sequence[Any]], Awaitable[object]],
     progress: Progress,
@@ -55,7 +55,7 @@ async def write_snapshot(
     await _renew(client, granted)
 
 
-async def _grant(client: Client, snapshot: Snapshot, granted: list[int]) -> None:
+async def _grant(client: TrioClient, snapshot: Snapshot, granted: list[int]) -> None:
     pending = iter(snapshot.ttls_ms.items())
 
     async def grant_pending() -> None:
@@ -72,13 +72,13 @@ async def _grant(client: Client, snapshot: Snapshot, granted: list[int]) -> None
             nursery.start_soon(grant_pending)
 
 
-async def _keep_renewing(client: Client, leases: list[int], interval_s: float) -> None:
+async def _keep_renewing(client: TrioClient, leases: list[int], interval_s: float) -> None:
     while True:
         await trio.sleep(interval_s)
         await _renew(client, leases)
 
 
-async def _renew(client: Client, leases: list[int]) -> None:
+async def _renew(client: TrioClient, leases: list[int]) -> None:
     for first in range(0, len(leases), LEASE_RENEW_IDS_MAX):
         ids = leases[first : first + LEASE_RENEW_IDS_MAX]
         if gone := await client.request("lease.renew", [ids]):

@@ -20,7 +20,8 @@ import trio
 
 from cluster.core.net.network import Network, TcpNetwork
 from hooks.ports import ClientFactory
-from tremula.client.api.client import Client, make_client
+from tremula.client import TrioClient
+from tremula.client.api.client import make_client
 from tremula.client.blocking import BlockingClient
 from tremula.client.connection.connector import Endpoint
 from tremula.client.connection.environment import ConnectionSettings
@@ -74,7 +75,7 @@ class HostClients:
             server_name=arguments["node"],
         )
 
-    def of_async(self, origin: Origin) -> Client:
+    def of_async(self, origin: Origin) -> TrioClient:
         """Return the client for an async handler, in the host's event loop."""
         return _view(self._client(), origin)
 
@@ -108,7 +109,7 @@ class InlineClients:
             lambda: make_client(nursery, endpoints, options=options, network=network, random=random)
         )
 
-    def of_async(self, origin: Origin) -> Client:
+    def of_async(self, origin: Origin) -> TrioClient:
         """Return a client on the node's own network."""
         return _view(self._client(), origin)
 
@@ -141,7 +142,7 @@ class _NodeNameDialer:
         return await self._network.connect(host, port, tls, server_name or self._node)
 
 
-def _view(client: Client, origin: Origin) -> Client:
+def _view(client: TrioClient, origin: Origin) -> TrioClient:
     """Link a handler's requests to the event that caused them."""
     return client._caused_by(origin.cause).with_meta(
         correlation_id=origin.correlation_id,

@@ -14,7 +14,7 @@ from simulation.node.environment import Environment
 from simulation.node.models import expect
 from simulation.node.models.quotas import NAME, QuotaModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 
@@ -46,7 +46,7 @@ class MeteredClient(LoopingClient[Quotas]):
     _quota_bytes = STEP_BYTES
     _has_schedule = False
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         tokens = client.tokens
         response = await self.call("rotate", tokens.rotate(NAME, overlap="10s", expires="never"))
         if response.error == "unknown_token":
@@ -62,7 +62,7 @@ class MeteredClient(LoopingClient[Quotas]):
                     await self._write(metered)
         await trio.sleep(self.random.random())
 
-    async def _write(self, client: Client) -> None:
+    async def _write(self, client: TrioClient) -> None:
         payload = bytes(self.random.randrange(600))
         options = {"message_id": f"m{self.random.randrange(2)}"}
         requests: list[list[tuple[str, list[Any]]]] = [

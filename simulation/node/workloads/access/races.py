@@ -17,7 +17,7 @@ import trio
 from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event, JobData
 
 NUMBER: Final = 1_800  # each client number identifies a simulated host
@@ -56,7 +56,7 @@ class Racer(LoopingClient[Races]):
 
     _token: str | None = None
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         if self._token is None:
             self._token = await self._prepare(client)
             return
@@ -66,7 +66,7 @@ class Racer(LoopingClient[Races]):
                     await self.random.choice((self._revoke, self._cancel))(client, narrow)
         await trio.sleep(self.random.random())
 
-    async def _prepare(self, client: Client) -> str | None:
+    async def _prepare(self, client: TrioClient) -> str | None:
         rule = {"name": NAME, "keys": KEPT, "operations": ["delete"], "require": "false"}
         if not (await self.send(client, "veto.set", rule)).is_ok:
             return None
@@ -75,7 +75,7 @@ class Racer(LoopingClient[Races]):
         rotated = await self.send(client, "token.rotate", NAME)  # the first secret may be lost
         return rotated.result and rotated.result["token"]  # type: ignore[no-any-return]
 
-    async def _revoke(self, operator: Client, narrow: Client) -> None:
+    async def _revoke(self, operator: TrioClient, narrow: TrioClient) -> None:
         if lease := (await self.send(narrow, "lease.grant", LEASE_TTL_MS)).result:
             key = self.random.choice((KEPT, f"{FOREIGN}/", f"{NAME}/")) + str(lease)
             await self._race(
@@ -83,7 +83,7 @@ class Racer(LoopingClient[Races]):
                 lambda: self.send(narrow, "lease.revoke", lease),
             )
 
-    async def _cancel(self, operator: Client, narrow: Client) -> None:
+    async def _cancel(self, operator: TrioClient, narrow: TrioClient) -> None:
         if job := (await self.send(operator, "job.submit", NAME, NAME, b"")).result:
             await self._race(
                 lambda: self.send(operator, "job.move", NAME, job[:1], FOREIGN),

@@ -14,7 +14,7 @@ from simulation.node.environment import Environment
 from simulation.node.hosts import client_host
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Unauthorized
 from tremula.events.event import Event
 
@@ -38,7 +38,7 @@ class Revocations(ClientsWorkload):
 class Revoker(LoopingClient[Revocations]):
     """Gives the holder a new key, lets it connect, revokes the key, and tries it again."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         random, name = self.random, client_host(self.number + 1)
         key_id = self.world.site.links.key_ids[name] = random.randbytes(32).hex()
         async with self.world.open_client(self.number + 1, random) as holder:

@@ -20,7 +20,7 @@ from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import Actor, ClientsWorkload, LoopingClient, RequestResult
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 
@@ -111,7 +111,7 @@ class Tokens(ClientsWorkload):
 class Operator(LoopingClient[Tokens]):
     """Manages tokens as an operator does with `cluster token`."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         random, name = self.random, self.random.choice(NAMES)
         chance, tokens = random.random(), client.tokens
         timeout_ms = self.timeout_ms()
@@ -166,7 +166,7 @@ class TokenHolder(Actor[Tokens]):
                 async with self.world.open_client(self.number, random, token=token) as client:
                     await self._use(client, token)
 
-    async def _use(self, client: Client, token: str) -> None:
+    async def _use(self, client: TrioClient, token: str) -> None:
         while not self.workload.stopping:
             async with trio.open_nursery() as nursery:
                 for name in NAMES:
@@ -175,7 +175,7 @@ class TokenHolder(Actor[Tokens]):
             with trio.move_on_after(self.random.random() * 0.2):
                 await self.workload.next_revocation.wait()
 
-    async def _request(self, client: Client, token: str, key: str) -> None:
+    async def _request(self, client: TrioClient, token: str, key: str) -> None:
         is_read, is_revoked = self.random.random() < 0.5, token in self.workload.revoked
         try:
             if is_read:
@@ -212,7 +212,7 @@ class TicketHolder(Actor[Tokens]):
                         await self._use(client, token, ticket["expires_ms"])
                     await trio.sleep(random.random() * 0.5)
 
-    async def _use(self, client: Client, token: str, expires_ms: int) -> None:
+    async def _use(self, client: TrioClient, token: str, expires_ms: int) -> None:
         is_revoked, was_expired = token in self.workload.revoked, self._has_passed(expires_ms)
         if not await _succeeds(client.request("events.kept", [1, PATTERN], timeout_ms=TIMEOUT_MS)):
             return

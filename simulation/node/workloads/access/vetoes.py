@@ -60,7 +60,7 @@ from simulation.node.workloads.access.veto_model import (
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
 from tremula import effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import DefiniteError, Vetoed
 from tremula.events.event import (
     VALUE_OR_PAYLOAD,
@@ -284,7 +284,7 @@ class VetoClient(LoopingClient[Vetoes]):
 
     _has_rules = _has_group = False
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         if self.number == NUMBER_FROM:
             await self._change(client)
             return
@@ -296,7 +296,7 @@ class VetoClient(LoopingClient[Vetoes]):
             await way(client)
         await trio.sleep(PAUSE_S)
 
-    async def _change(self, client: Client) -> None:
+    async def _change(self, client: TrioClient) -> None:
         random = self.random
         if not self._has_rules:
             for name in SET_RULES:
@@ -319,7 +319,7 @@ class VetoClient(LoopingClient[Vetoes]):
             if name == "keep":
                 await self._send_single(client, self._draw("put", about=TARGETS[name].subject))
 
-    async def _write_against(self, client: Client, name: str) -> None:
+    async def _write_against(self, client: TrioClient, name: str) -> None:
         """Write what a rule forbids while it changes, so that the verdict may be outdated."""
         await trio.sleep(self.random.random() * self.world.options.latency_s[1])
         write = TARGETS[name]
@@ -327,7 +327,7 @@ class VetoClient(LoopingClient[Vetoes]):
             write = write._replace(id=self._draw("put").id)
         await self._send_single(client, write)
 
-    async def _set(self, client: Client, name: str, flaw: str) -> Outcome:
+    async def _set(self, client: TrioClient, name: str, flaw: str) -> Outcome:
         table = table_of(name, **forbidding(flaw, "many") if name == CHANGING else {})
         request = client.request("veto.set", [table], timeout_ms=self.timeout_ms())
         return (await self.call(f"set {name} {flaw}", request)).outcome
@@ -372,26 +372,26 @@ class VetoClient(LoopingClient[Vetoes]):
         self._end(request, response.outcome, refusal)
         return None if refusal else response.result
 
-    def _call(self, client: Client, name: str, *args: Any) -> Awaitable[Any]:
+    def _call(self, client: TrioClient, name: str, *args: Any) -> Awaitable[Any]:
         return client.request(name, list(args), timeout_ms=self.timeout_ms())
 
-    async def _send_single(self, client: Client, write: Write, way: str = "single") -> None:
+    async def _send_single(self, client: TrioClient, write: Write, way: str = "single") -> None:
         effect = write.effect
         await self._send(
             self._begin(way, [write]), self._call(client, effect.name, *effect.arguments)
         )
 
-    async def _single(self, client: Client) -> None:
+    async def _single(self, client: TrioClient) -> None:
         await self._send_single(client, self._draw("put", "put", "delete", "publish", "job"))
 
-    async def _code(self, client: Client) -> None:
+    async def _code(self, client: TrioClient) -> None:
         """Write against the rules that call functions, and the one that asks a responder."""
         asked = self._draw("put", about=ASK_KEY, flaws=("asked",))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send_single, client, self._draw("put", about=CODE_KEY))
             nursery.start_soon(self._send_single, client, asked)
 
-    async def _race(self, client: Client) -> None:
+    async def _race(self, client: TrioClient) -> None:
         """Delete a key and create it again through another connection, whose node may lag."""
         key = self.random.choice(KEYS[:3])
         async with self.world.open_client(self.number, self.random) as other:
@@ -404,7 +404,7 @@ class VetoClient(LoopingClient[Vetoes]):
         key = self.random.choice((*KEYS[:3], "", "", ""))
         return [self._draw(*operations, about=key) for _ in range(self.random.randint(1, 3))]
 
-    async def _batch(self, client: Client) -> None:
+    async def _batch(self, client: TrioClient) -> None:
         if self.random.random() < 0.3:
             line = self._draw_writes("publish")
             call = self._call(client, "publish_batch", [list(w.effect.arguments) for w in line])
@@ -413,7 +413,7 @@ class VetoClient(LoopingClient[Vetoes]):
             call = self._call(client, "batch", effects.items(write.effect for write in line))
         await self._send(self._begin("batch", line), call)
 
-    async def _txn(self, client: Client) -> None:
+    async def _txn(self, client: TrioClient) -> None:
         """Send a transaction with a constant comparison, so that the taken branch is known."""
         operations = ("put", "put", "delete", "publish", "job")
         taken = self._draw_writes(*operations)
@@ -425,7 +425,7 @@ class VetoClient(LoopingClient[Vetoes]):
             self._begin("txn", taken, other), self._call(client, "txn", *txn.arguments)
         )
 
-    async def _series(self, client: Client) -> None:
+    async def _series(self, client: TrioClient) -> None:
         """Send several requests together. A retried series counts its warnings again."""
         operation, key = self.random.choice(("put", "publish")), self.random.choice((*KEYS[:4], ""))
         async with trio.open_nursery() as nursery:
@@ -433,7 +433,7 @@ class VetoClient(LoopingClient[Vetoes]):
                 write = self._draw(operation, about=key, flaws=FLAWS[:-2])
                 nursery.start_soon(self._send_single, client, write, "series")
 
-    async def _rare(self, client: Client) -> None:
+    async def _rare(self, client: TrioClient) -> None:
         """Send one of the less common kinds of request, or trigger the handler that writes."""
         way = self.random.choice(
             ("override", "later", "schedule", "respond", "respond", "member", "odd key", "handler")
@@ -461,7 +461,7 @@ class VetoClient(LoopingClient[Vetoes]):
         else:
             await self.call("trigger", client.publish(TRIGGER, b"", timeout_ms=self.timeout_ms()))
 
-    async def _respond(self, client: Client) -> None:
+    async def _respond(self, client: TrioClient) -> None:
         write = self._draw("publish")
         call = self._call(client, "emit", TOPIC, None, write.value, None, None, None, 2_000)
         if request_id := await self._send(self._begin("emit", [write]), call):
@@ -471,7 +471,7 @@ class VetoClient(LoopingClient[Vetoes]):
             if await self._send(request, call) is False:
                 request.outcome = Outcome.FAIL  # too late, so no rule was evaluated
 
-    async def _member(self, client: Client) -> None:
+    async def _member(self, client: TrioClient) -> None:
         """Add an unknown member. A rejection means that the request passed the veto rule."""
 
         async def add() -> object:
@@ -484,7 +484,7 @@ class VetoClient(LoopingClient[Vetoes]):
 
         await self._send(self._begin("member", [Write("member", "veto")]), add())
 
-    async def _ack(self, client: Client) -> None:
+    async def _ack(self, client: TrioClient) -> None:
         """Acknowledge a few events in one request, each with its own effects."""
         member = f"m{self.number}"
 

@@ -26,7 +26,7 @@ from simulation.node.workloads.events.consumers import (
 )
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.groups.delivery import Delivery
 from tremula.events.event import Event
@@ -95,7 +95,7 @@ class Competing(CheckedConsumers):
 class Skipper(LoopingClient[Competing]):
     """An operator who skips events that are unread, held, leased, waiting or already done."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         workload, random = self.workload, self.random
         events = [event for event in self.world.archive.events if event.topic == workload.topic]
         revisions = [event.revision for event in events if event.payload != SLOW]

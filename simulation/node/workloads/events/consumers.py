@@ -20,10 +20,10 @@ from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import LoopingClient, RestartingClient
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats, log_of
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.groups.delivery import Delivery
-from tremula.client.effects import publish
+from tremula.effects import publish
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.groups.assignment import partition_of
@@ -184,7 +184,7 @@ class Consumers(Workload):
 class EventProducer(LoopingClient[Consumers]):
     """Publishes events. It ignores the responses, because the checks use the log."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         topic = self.workload.topic
         keys = [self.random.choice(KEYS) for _ in range(self.random.randint(1, BATCH_MAX))]
         items = [[topic, key, b"", None, None] for key in keys]
@@ -206,7 +206,7 @@ class ConsumerProcess(RestartingClient[C]):
         """Whether the current process uses automatic acks."""
         return False
 
-    async def consume(self, client: Client, leaves: trio.CancelScope) -> None:
+    async def consume(self, client: TrioClient, leaves: trio.CancelScope) -> None:
         consumers, random = self.workload, self.random
         name = f"m{self.number}" if random.random() < 0.5 else f"m{self.number}.{self.runs}"
         group = client.group(consumers.group)

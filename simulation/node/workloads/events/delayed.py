@@ -21,7 +21,7 @@ from simulation.node.environment import Environment
 from simulation.node.models.delayed import DelayedModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event
 
 CLIENTS = 3
@@ -146,7 +146,7 @@ class DelayedEvents(ClientsWorkload):
 class DelayedEventsClient(LoopingClient[DelayedEvents]):
     """Publishes new and repeated messages, immediately or delayed, and cancels delayed ones."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         random, lately = self.random, self.workload.messages[-RECENT_MESSAGES:]
         if random.random() < NEW_MESSAGE_SHARE or not lately:
             message = self._draw(waits=random.random() < 0.5)
@@ -172,7 +172,7 @@ class DelayedEventsClient(LoopingClient[DelayedEvents]):
         messages.append(message)
         return message
 
-    async def _publish(self, client: Client, message: Message) -> None:
+    async def _publish(self, client: TrioClient, message: Message) -> None:
         """Publish alone, in a transaction, or in a batch that may contain the message twice."""
         verb = self.random.choice(["publish", "txn", "batch"])
         messages = [message]
@@ -196,7 +196,7 @@ class DelayedEventsClient(LoopingClient[DelayedEvents]):
             for each, revision in zip(messages, revisions, strict=True):
                 self.workload.on_acknowledged(each, revision)
 
-    async def _delay(self, client: Client, message: Message) -> None:
+    async def _delay(self, client: TrioClient, message: Message) -> None:
         args = [*message.item, message.delay_ms, message.at_ms]
         request = client.request("publish_later", args, timeout_ms=self.timeout_ms())
         what = f"publish later {message.name} {message.delay_ms} {message.at_ms}"
@@ -204,7 +204,7 @@ class DelayedEventsClient(LoopingClient[DelayedEvents]):
         if answer.is_ok:
             self.workload.on_acknowledged(message, answer.result)
 
-    async def _cancel(self, client: Client, message: Message) -> None:
+    async def _cancel(self, client: TrioClient, message: Message) -> None:
         assert message.result is not None, "checked by the caller"
         number = len(message.cancels)
         message.cancels.append(Outcome.OPEN)

@@ -24,7 +24,7 @@ from simulation.node.models.deduplication import (
 )
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.node.workloads.submissions import DELETE, WRITE, Planned, Submissions
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.protocol import IDEMPOTENT
 
@@ -61,7 +61,7 @@ class Publishers(ClientsWorkload):
 class Publisher(LoopingClient[Publishers]):
     """Publishes one event or a batch, or mixes changes of keys and events in a batch."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         verb = self.random.choice(["publish", "publish_batch", "batch"])
         count = 1 if verb == "publish" else self.random.randint(1, BATCH_MAX)
         submissions = self.workload.submissions
@@ -107,7 +107,7 @@ class Publisher(LoopingClient[Publishers]):
 class Repeater(LoopingClient[Publishers]):
     """Publishes with the same few idempotency keys and message ids. The model checks the log."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         name = self.random.choice("abc")
         await self.send(client, IDEMPOTENT, name, b"", "publish", [KEY_TOPIC, name, b""])
         await self.send(client, "publish", ID_TOPIC, name, b"", None, None, {"message_id": name})

@@ -14,7 +14,7 @@ from simulation.node.environment import Environment
 from simulation.node.models.competing import CompetingModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.workers import PlainWorker
-from tremula.client import Client
+from tremula.client import TrioClient
 
 NUMBER: Final = 940  # each client number identifies a simulated host
 TOPIC: Final = "work.redelivered"
@@ -51,7 +51,7 @@ class RedeliveriesClient(RoundsClient[Redeliveries]):
         self._undefined = dict(workload.groups)
         self._workers = [PlainWorker(self, group) for group in workload.groups]
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """See `RoundsClient`."""
         for group, options in list(self._undefined.items()):
             answer = await self.send(
@@ -66,7 +66,7 @@ class RedeliveriesClient(RoundsClient[Redeliveries]):
             for worker in self._workers:
                 nursery.start_soon(worker.work, client)
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """Remove the groups, so that they do not hold back the retention of other workloads."""
         answers = [await self.send(client, "group.remove", group) for group in self.workload.groups]
         return all(each.is_ok or each.error == "unknown_group" for each in answers)

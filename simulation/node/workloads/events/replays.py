@@ -29,7 +29,7 @@ from simulation.node.workloads.clients import LoopingClient
 from simulation.node.workloads.events import consumers
 from simulation.node.workloads.events.consumers import Consumers
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.groups.delivery import Delivery
 from tremula.events.event import Event, GroupData, RedriveData, ReplayData
 
@@ -244,7 +244,7 @@ class Replays(Workload):
 class ReplayOperator(LoopingClient[Replays]):
     """An operator who replays, cancels replays and redrives."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         await trio.sleep(self.random.random() * PAUSE_S)
         target = self.random.choice(self.workload.replayed_groups)
         if not target.is_defined:
@@ -258,7 +258,7 @@ class ReplayOperator(LoopingClient[Replays]):
         else:
             await self._redrive(client, target)
 
-    async def _replay(self, client: Client, target: ReplayedGroup) -> None:
+    async def _replay(self, client: TrioClient, target: ReplayedGroup) -> None:
         random, newest = self.random, len(self.world.archive.events)
         first = random.randint(max(newest - BEFORE_MAX, 1), newest)
         last = min(first + random.randint(0, RANGE_MAX), newest)
@@ -275,7 +275,7 @@ class ReplayOperator(LoopingClient[Replays]):
         if response.is_ok:
             replay.id = response.result
 
-    async def _cancel(self, client: Client, replay: RequestedReplay) -> None:
+    async def _cancel(self, client: TrioClient, replay: RequestedReplay) -> None:
         request = client.request("replay.cancel", [replay.id], timeout_ms=self.timeout_ms())
         response = await self.call(f"cancel replay {replay.id}", request)
         if response.is_ok and response.result:
@@ -283,7 +283,7 @@ class ReplayOperator(LoopingClient[Replays]):
                 raise Violation(f"{replay} was cancelled twice")
             replay.was_cancelled = True
 
-    async def _redrive(self, client: Client, target: ReplayedGroup) -> None:
+    async def _redrive(self, client: TrioClient, target: ReplayedGroup) -> None:
         group = client.group(target.group)
         found = await self.call("letters", group.dead_letters(timeout_ms=self.timeout_ms()))
         letters = [letter["revision"] for letter in found.result or []]

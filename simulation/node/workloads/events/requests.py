@@ -43,7 +43,7 @@ from simulation.node.workloads.handler_checks import floor_of, work
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
 from tremula import effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.events.subscription import Subscription
 from tremula.client.api.results import Reply
 from tremula.errors import TremulaError
@@ -267,7 +267,7 @@ def _metadata(reply: bytes) -> Any:
 class Requester(LoopingClient[Requests]):
     """Sends requests, and waits for the replies in every documented way."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         workload, random = self.workload, self.random
         payload = f"{self.number}.{len(workload.records)}".encode()
         question = workload.records[payload] = RequestRecord(random.choice(WITHIN_MS))
@@ -307,7 +307,7 @@ class Requester(LoopingClient[Requests]):
                     for _ in range(3):
                         nursery.start_soon(self._wait, question, response.result)
 
-    def _connect(self, number: int) -> AbstractAsyncContextManager[Client]:
+    def _connect(self, number: int) -> AbstractAsyncContextManager[TrioClient]:
         """Open a client that prefers one of two members, so that waiters often share a node."""
         names = [machine.name for machine in self.world.members()[:2]] or self.world.names
         return self.world.open_client(number, self.random, first=self.random.choice(names))
@@ -412,7 +412,7 @@ class Responder(FollowingClient[Requests]):
         ):
             await super().run()
 
-    def subscribe(self, client: Client) -> Subscription:
+    def subscribe(self, client: TrioClient) -> Subscription:
         return client.requests("questions.*", self.newest + 1)
 
     async def on_event(self, event: Event, before: int) -> None:

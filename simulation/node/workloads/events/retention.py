@@ -26,7 +26,7 @@ from simulation.node.workloads.events.consumers import Consumers
 from simulation.node.workloads.events.retention_cap import check_cap
 from simulation.node.workloads.handler_checks import floor_of, log_of
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.events.subscription import Subscription
 from tremula.errors import TremulaError
 from tremula.events.event import Event
@@ -198,7 +198,7 @@ class Follower(FollowingClient[Retention]):
         self.seen: list[Event] = []
         self._missed: list[range] = []  # revisions reported as partly compacted
 
-    def subscribe(self, client: Client) -> Subscription:
+    def subscribe(self, client: TrioClient) -> Subscription:
         return client.subscribe(PATTERN, self.newest + 1, credits=CREDITS)
 
     async def on_event(self, event: Event, before: int) -> None:
@@ -231,7 +231,7 @@ class Follower(FollowingClient[Retention]):
 class Reader(LoopingClient[Retention]):
     """Publishes to the unprotected topic, and queries past events."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         random, newest = self.random, len(self.world.archive.events)
         first = random.randint(max(newest - BACK_MAX, 1), max(newest, 1))
         last = random.randint(first, max(newest, first))
@@ -239,12 +239,12 @@ class Reader(LoopingClient[Retention]):
             client, first, last
         )
 
-    async def _publish(self, client: Client, first: int, last: int) -> None:
+    async def _publish(self, client: TrioClient, first: int, last: int) -> None:
         items = [[FREE, None, b""]] * self.random.randint(1, BATCH_MAX)
         request = client.publish_batch(items, timeout_ms=self.timeout_ms())
         await self.call(f"publish {len(items)} to {FREE}", request)
 
-    async def _get(self, client: Client, first: int, last: int) -> None:
+    async def _get(self, client: TrioClient, first: int, last: int) -> None:
         """Read one event by its revision."""
         wanted = self.workload.events(first)[:1]
         if wanted:
@@ -256,7 +256,7 @@ class Reader(LoopingClient[Retention]):
                     wanted, [] if response.result is None else [response.result], gone
                 )
 
-    async def _query(self, client: Client, first: int, last: int) -> None:
+    async def _query(self, client: TrioClient, first: int, last: int) -> None:
         """Query all events between two revisions, in pages."""
         descending, limit = self.random.random() < 0.5, self.random.choice([2, 10, 100])
         wanted = [e for e in self.workload.events(first) if e.revision <= last]
@@ -275,7 +275,7 @@ class Reader(LoopingClient[Retention]):
                 break
         self._check_result(wanted, found[::-1] if descending else found, gone)
 
-    async def _page(self, client: Client, first: int, last: int) -> None:
+    async def _page(self, client: TrioClient, first: int, last: int) -> None:
         """Read a part of the log, which must have no gaps."""
         gone = set(self.workload.removed)
         request = client.read_events(

@@ -12,7 +12,7 @@ from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import FollowingClient
 from simulation.node.workloads.handler_checks import log_of
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.events.subscription import Subscription
 from tremula.events.event import Event
 
@@ -46,7 +46,7 @@ class Subscriber(FollowingClient[Subscribers]):
 
     connection_s = (2.0, 12.0)
 
-    def subscribe(self, client: Client) -> Subscription:
+    def subscribe(self, client: TrioClient) -> Subscription:
         return client.subscribe(">", self.newest + 1, credits=64)
 
     async def on_event(self, event: Event, before: int) -> None:

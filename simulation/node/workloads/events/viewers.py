@@ -16,7 +16,7 @@ from pubsub.subscription import KEY_SCAN_EVENTS_MAX
 from simulation.node.environment import Environment
 from simulation.node.workloads.clients import Actor, ClientsWorkload, LoopingClient
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.events.subscription import Subscription
 from tremula.client.connection.link import Link
 from tremula.effects import publish
@@ -68,7 +68,7 @@ class Viewers(ClientsWorkload):
 class Publisher(LoopingClient[Viewers]):
     """Publishes batches with several keys, and sometimes with many events that no viewer wants."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         keys = self.random.choices(KEYS, k=self.random.randint(1, 6))
         if self.random.random() < LARGE_SHARE:
             keys[1:1] = ["other"] * KEY_SCAN_EVENTS_MAX
@@ -90,7 +90,7 @@ class Gateway(Actor[Viewers]):
                 with trio.move_on_after(self.random.uniform(2.0, 6.0)):
                     await self._serve(admin)
 
-    async def _serve(self, admin: Client) -> None:
+    async def _serve(self, admin: TrioClient) -> None:
         try:
             opener = (await admin.tokens.create_ticket(TOPIC, expires="1h"))["ticket"]
         except TremulaError:
@@ -103,7 +103,7 @@ class Gateway(Actor[Viewers]):
             for key in KEYS:
                 nursery.start_soon(self._view_repeatedly, admin, shared, key)
 
-    async def _view_repeatedly(self, admin: Client, shared: Client, key: str) -> None:
+    async def _view_repeatedly(self, admin: TrioClient, shared: TrioClient, key: str) -> None:
         while not self.workload.stopping:
             await trio.sleep(self.random.random() * 0.2)
             self._tokens += 1
@@ -122,7 +122,7 @@ class Gateway(Actor[Viewers]):
                         nursery.start_soon(self._revoke, admin, name, view)
                     await self._view(shared, ticket["ticket"], view)
 
-    async def _view(self, shared: Client, ticket: str, view: View) -> None:
+    async def _view(self, shared: TrioClient, ticket: str, view: View) -> None:
         credits = self.random.choice((2, 64))
         with closing(_TicketSubscription(shared, ticket, view, credits)) as events:
             try:
@@ -134,7 +134,7 @@ class Gateway(Actor[Viewers]):
             finally:
                 view.position = events.position or 0
 
-    async def _revoke(self, admin: Client, name: str, view: View) -> None:
+    async def _revoke(self, admin: TrioClient, name: str, view: View) -> None:
         await trio.sleep(self.random.random() * 0.5)
         with suppress(TremulaError):
             await admin.tokens.revoke(name)
@@ -142,7 +142,7 @@ class Gateway(Actor[Viewers]):
 
 
 class _TicketSubscription(Subscription):
-    def __init__(self, shared: Client, ticket: str, view: View, credits: int) -> None:
+    def __init__(self, shared: TrioClient, ticket: str, view: View, credits: int) -> None:
         self._ticket = ticket
         super().__init__(shared.dispatcher, TOPIC, view.after + 1, credits, key=view.key)
 

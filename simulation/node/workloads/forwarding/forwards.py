@@ -33,7 +33,7 @@ from simulation.node.workloads.handler_checks import WRITES
 from simulation.node.workloads.health import wait_until
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import Effect, delete, emit, publish, put
 from tremula.events.event import VALUE_OR_PAYLOAD, Event, ReplayData, WriteData
 from tremula.runtime.loading.registry import Registry
@@ -299,7 +299,7 @@ class Exporter(LoopingClient[Forwards]):
 
     _count = 0
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         workload, random = self.workload, self.random
         if not self._count:
             first = [self._put(key) for key in (DAMAGED, f"{PREFIX}z", "sites")]
@@ -346,7 +346,7 @@ class Exporter(LoopingClient[Forwards]):
             headers={"number": str(self._count)}, schema_version="2",
         )  # fmt: skip
 
-    async def _replay(self, client: Client) -> None:
+    async def _replay(self, client: TrioClient) -> None:
         handler, log = self.random.choice((EVENTS, KEYS)), self.world.archive.events
         due = [
             each
@@ -358,7 +358,7 @@ class Exporter(LoopingClient[Forwards]):
             request = client.request("replay.start", [f"hook.{handler}", revision, revision])
             await self.call(f"replay {revision} to {handler}", request)
 
-    async def _repair(self, client: Client) -> None:
+    async def _repair(self, client: TrioClient) -> None:
         """Corrupt a key in the remote cluster, and make the mirror compare all keys."""
         remote = self.workload.remote
         entry = remote.keys.get(DAMAGED)

@@ -27,7 +27,7 @@ from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, Roun
 from simulation.node.workloads.handlers.worker_hosts import WorkerHost
 from simulation.violation import Violation
 from tremula import effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.runtime.api.delivery import Delivery
@@ -164,7 +164,7 @@ class MirroredKeyWriter(RoundsClient[Mirrors]):
         self._values = map(str, count())
         self._has_resynced = False
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """See `RoundsClient`."""
         if not self.workload.has_keys.is_set():
             await self._overwrite(client, KEYS)
@@ -174,13 +174,13 @@ class MirroredKeyWriter(RoundsClient[Mirrors]):
         if is_overdue or self.random.random() < RESYNC_PROBABILITY:
             await self._resync(client)
 
-    async def _resync(self, client: Client) -> None:
+    async def _resync(self, client: TrioClient) -> None:
         """Resync a hook that has results, and change keys before its pass reaches them."""
         if self.workload.has_results and (await self.send(client, "hook.resync", NAME)).is_ok:
             self._has_resynced = True
             await self._burst(client)
 
-    async def _burst(self, client: Client) -> None:
+    async def _burst(self, client: TrioClient) -> None:
         changes = [self._change(key) for key in self.random.choices(CHANGING_KEYS, k=6)]
         await self.send(client, "txn", [], effects.items(changes), [])
         if self.random.random() < SERIES_PROBABILITY:
@@ -195,13 +195,13 @@ class MirroredKeyWriter(RoundsClient[Mirrors]):
         others = (effects.put(key, BAD), effects.delete(key), expiring)
         return self.random.choice([written, written, *others])
 
-    async def _overwrite(self, client: Client, keys: Sequence[str]) -> bool:
+    async def _overwrite(self, client: TrioClient, keys: Sequence[str]) -> bool:
         puts = [effects.put(key, next(self._values)) for key in keys]
         if is_written := (await self.send(client, "txn", [], effects.items(puts), [])).is_ok:
             self.workload.has_keys.set()
         return is_written
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """Replace the bad and the expiring values, once there has been a resync."""
         if not self.workload.has_keys.is_set():
             await self._overwrite(client, KEYS)

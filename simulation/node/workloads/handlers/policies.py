@@ -31,7 +31,7 @@ from simulation.node.workloads.handlers.policy_checks import (
 from simulation.node.workloads.handlers.policy_timing import ProbeCheck
 from simulation.node.workloads.health import Health, wait_until
 from tremula import effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
@@ -171,7 +171,7 @@ class BurstPublisher(RoundsClient[Policies]):
 
     ROUNDS = 8
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """See `RoundsClient`."""
         random, keys = self.random, self.random.choice(("a", "b", "aaaaa", "abcdef"))
         payloads = ({"plan": random.choice(PLANS), "number": random.randrange(9)} for _ in keys)
@@ -182,7 +182,7 @@ class BurstPublisher(RoundsClient[Policies]):
         if result := (await self.send(client, "txn", [], effects.items(events), [])).result:
             self.world.site.nursery.start_soon(self._wait_elsewhere, random.choice(result[1]))
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """Publish the probe. Return False if it must be repeated."""
         workload = self.workload
         await workload.health.wait()
@@ -201,7 +201,7 @@ class BurstPublisher(RoundsClient[Policies]):
             workload.probe = revisions
         return True
 
-    async def _publish_probe(self, client: Client, plan: str, revisions: list[int]) -> None:
+    async def _publish_probe(self, client: TrioClient, plan: str, revisions: list[int]) -> None:
         payload = json.dumps({"plan": plan, "number": PROBE_NUMBER})
         response = await self.call(f"probe {plan}", client.publish(TOPIC, payload, key="a"))
         if response.is_ok:
@@ -212,7 +212,7 @@ class BurstPublisher(RoundsClient[Policies]):
         async with self.world.open_client(self.number, self.random) as client:
             await self._wait_handled(client, self.random.sample(list(POLICIES), 3), revision)
 
-    async def _wait_handled(self, client: Client, names: list[str], revision: int) -> bool:
+    async def _wait_handled(self, client: TrioClient, names: list[str], revision: int) -> bool:
         """Check the results of `wait_handled`, and return whether all of them arrived."""
         pending = list(names)
 

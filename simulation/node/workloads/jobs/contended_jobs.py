@@ -17,7 +17,7 @@ from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.violation import Violation
 from tremula import HookContext, Run, current_step, job, submit, workflow
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event, WriteData
 from tremula.runtime.loading.registry import Registry
 
@@ -102,7 +102,7 @@ class Submitter(RoundsClient[ContendedJobs]):
     ROUNDS = 5
     _is_defined = False
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """See `RoundsClient`."""
         if not self._is_defined:
             define = client.queue(QUEUE).define(lease="2s", losses_max=50)
@@ -125,6 +125,6 @@ class Submitter(RoundsClient[ContendedJobs]):
             await self.send(client, name, QUEUE, [job_id], *arguments)
             await self.send(client, "increment", COUNTER, 1)
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """See `RoundsClient`."""
         return True

@@ -18,9 +18,9 @@ from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RestartingClient
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats, is_drained
 from simulation.violation import Violation
-from tremula.client import Client
-from tremula.client.api.jobs.handle import Job
-from tremula.client.effects import publish, submit
+from tremula import TrioJob
+from tremula.client import TrioClient
+from tremula.effects import publish, submit
 from tremula.errors import JobFailed, Rejected, TremulaError
 from tremula.events.event import Event, JobData
 
@@ -107,7 +107,7 @@ class Jobs(ClientsWorkload):
 class JobProducer(LoopingClient[Jobs]):
     """Submits jobs of all kinds, and cancels some."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         random, jobs = self.random, self.workload
         if not jobs.is_defined:
             request = client.request("queue.define", [QUEUE, OPTIONS], timeout_ms=1_000)
@@ -161,13 +161,13 @@ class Worker(RestartingClient[Jobs]):
 
     LIFETIME_S = 4.0
 
-    async def consume(self, client: Client, leaves: trio.CancelScope) -> None:
+    async def consume(self, client: TrioClient, leaves: trio.CancelScope) -> None:
         async with client.jobs(QUEUE, f"w{self.number}") as found:
             with leaves:
                 async for job in found:
                     await self._work(job)
 
-    async def _work(self, job: Job) -> None:
+    async def _work(self, job: TrioJob) -> None:
         jobs, random, token = self.workload, self.random, job.delivery.token
         self.record(f"gets {job.id} {token}")
         jobs.tokens[job.id] = max(token, jobs.tokens.get(job.id, 0))

@@ -20,7 +20,7 @@ from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.violation import Violation
 from tremula import JobContext, Run, Transcript, current_step, job, submit, workflow
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.event import Event, JobData, WriteData
 from tremula.events.output import ENDS
@@ -148,7 +148,7 @@ class Submitter(RoundsClient[LiveOutput]):
     ROUNDS = 4
     _is_defined = False
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """See `RoundsClient`."""
         workload, random = self.workload, self.random
         if not self._is_defined:
@@ -172,14 +172,14 @@ class Submitter(RoundsClient[LiveOutput]):
             await self.send(client, "job.cancel", QUEUE, ids[:1])
         await self._write_like_a_paused_worker(client)
 
-    async def _write_like_a_paused_worker(self, client: Client) -> None:
+    async def _write_like_a_paused_worker(self, client: TrioClient) -> None:
         for job_id, tokens in list(self.workload.tokens.items())[-BURST:]:
             if min(tokens) < max(tokens):
                 arguments = QUEUE, job_id, min(tokens), "stale", 1, 0, '["stale"]'
                 if (await self.send(client, "job.output", *arguments)).is_ok:
                     raise Violation(f"the output of a stale worker was accepted: {arguments}")
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """Play a further round if the faults have prevented every submission."""
         if not self.workload.transcripts:
             await self.play_round(client)

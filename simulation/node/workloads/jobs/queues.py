@@ -16,7 +16,7 @@ from simulation.node.models.dispatch import PRIORITIES
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.workers import PlainWorker
-from tremula.client import Client
+from tremula.client import TrioClient
 
 NUMBERS: Final = (920, 921)  # each client number identifies a simulated host
 KEYED: Final = ("one", "two")
@@ -71,7 +71,7 @@ class QueuesClient(RoundsClient[Queues]):
             for queue in QUEUES
         }
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """See `RoundsClient`."""
         for queue in QUEUES:
             if queue not in self.workload.defined:
@@ -89,21 +89,21 @@ class QueuesClient(RoundsClient[Queues]):
             for worker in self._workers.values():
                 nursery.start_soon(worker.work, client)
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """Complete what is left: a job that stays held forever would show here."""
         async with trio.open_nursery() as nursery:
             for queue in self._unfinished:
                 nursery.start_soon(self._drain, client, queue)
         return not self._unfinished
 
-    async def _remove_queue(self, client: Client) -> None:
+    async def _remove_queue(self, client: TrioClient) -> None:
         options = ({"key": "a"}, {"key": "a"}, {"delay_ms": 500})
         jobs = [["job.submit", REMOVED, "job", b"", None, None, each] for each in options]
         await self.send(client, "txn", [], jobs, [])
         await PlainWorker(self, f"job.{REMOVED}").work(client)
         await self.send(client, "queue.remove", REMOVED)
 
-    async def _drain(self, client: Client, queue: str) -> None:
+    async def _drain(self, client: TrioClient, queue: str) -> None:
         answer = await self.send(client, "queue.show", queue)
         shown = answer.result
         if answer.error == "unknown_queue" or (shown and not shown["waiting"] + shown["running"]):
@@ -115,7 +115,7 @@ class QueuesClient(RoundsClient[Queues]):
                 await self.send(client, "queue.define", queue, UNLIMITED)
             await self._workers[queue].drain(client)
 
-    async def _submit(self, client: Client) -> None:
+    async def _submit(self, client: TrioClient) -> None:
         random = self.random
         jobs = [self._draw_job() for _ in range(random.choice((1, 1, 4, 8, 12)))]
         if len(jobs) == 1:
@@ -179,7 +179,7 @@ class QueuesClient(RoundsClient[Queues]):
                 options |= {"debounce_ms": 300, "debounce_max_ms": random.choice((None, 350))}
                 options["if_exists"] = random.choice((None, "reschedule"))
 
-    async def _send_command(self, client: Client) -> None:
+    async def _send_command(self, client: TrioClient) -> None:
         random = self.random
         queue = random.choice(QUEUES)
         recent = [(job_id, o) for home, job_id, o in self.workload.jobs[-80:] if home == queue]

@@ -30,7 +30,7 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.workers import PlainWorker
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 
@@ -100,7 +100,7 @@ class SchedulesClient(RoundsClient[Schedules]):
         self._schedules: dict[str, dict[str, Any]] = {}  # timing and options, by name
         self._firings: dict[str, list[Any]] = {}  # one per schedule, planned too early
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """See `RoundsClient`."""
         if not self._has_queue:
             response = await self.send(client, "queue.define", QUEUE, QUEUE_OPTIONS)
@@ -115,7 +115,7 @@ class SchedulesClient(RoundsClient[Schedules]):
             if self.workload.outages and self.random.random() < 0.5:
                 nursery.start_soon(self._define_in_the_past, self.workload.outages.pop())
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """Wait until no slot is overdue, and remove the schedules."""
         now_ms = self.world.wall_ms()
         listed = (await self.send(client, "schedule.list")).result
@@ -143,7 +143,7 @@ class SchedulesClient(RoundsClient[Schedules]):
             [publish, flaky],
         ))  # fmt: skip
 
-    async def _send_command(self, client: Client) -> None:
+    async def _send_command(self, client: TrioClient) -> None:
         random = self.random
         if len(self._schedules) < 4:
             await self._add(client, self._new_name())
@@ -177,7 +177,7 @@ class SchedulesClient(RoundsClient[Schedules]):
         with trio.move_on_after(0.5):
             await node.client.propose("schedule.fire", [list(self._firings.values())])
 
-    async def _add(self, client: Client, name: str) -> None:
+    async def _add(self, client: TrioClient, name: str) -> None:
         """Add or replace a schedule with random options, and check what the cluster has stored."""
         random, before_ms = self.random, self._earliest_now_ms()
         self._firings.pop(name, None)
@@ -218,7 +218,7 @@ class SchedulesClient(RoundsClient[Schedules]):
             if response.is_ok and details is not None:
                 self._schedules[name] = details["definition"]
 
-    async def _resume(self, client: Client, name: str) -> None:
+    async def _resume(self, client: TrioClient, name: str) -> None:
         definition = self._schedules[name]
         if "pause_after" in definition:  # it must not pause itself while this request is in flight
             details = (await self.send(client, "schedule.show", name)).result
@@ -234,7 +234,7 @@ class SchedulesClient(RoundsClient[Schedules]):
             if upcoming[0] > next(slots(definition["timing"], self._latest_now_ms()), upcoming[0]):
                 raise Violation(f"schedule {name} left out a slot after it was resumed")
 
-    async def _run(self, client: Client, name: str) -> None:
+    async def _run(self, client: TrioClient, name: str) -> None:
         """Backfill a half-open range of past slots, or run the schedule now if it has too few."""
         now_ms, when = self._earliest_now_ms(), self._schedules[name]["timing"]
         past = list(islice(takewhile(lambda slot_ms: slot_ms < now_ms, slots(when, 0)), 4))

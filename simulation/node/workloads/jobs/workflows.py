@@ -19,7 +19,7 @@ from simulation.workflows.called_hook import program_step
 from simulation.workflows.case import QUEUE, QUEUE_OPTIONS, Case
 from simulation.workflows.interpreter import workflows_for
 from simulation.workflows.model import problems_of
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.events.publisher import content
 from tremula.jobs.states import NAMES
@@ -81,7 +81,7 @@ class RunStarter(LoopingClient[Workflows]):
     _has_queue = False
     _has_sent_stale_step = False
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         if not self._has_queue:
             options = {**QUEUE_OPTIONS, "lease_ms": 1_000}
             self._has_queue = (await self.send(client, "queue.define", QUEUE, options)).is_ok
@@ -92,7 +92,7 @@ class RunStarter(LoopingClient[Workflows]):
                 await self._drive(client, case)
         self.stopping = all(case.has_ended(workload.state_of(case)) for case in workload.cases)
 
-    async def _drive(self, client: Client, case: Case) -> None:
+    async def _drive(self, client: TrioClient, case: Case) -> None:
         due = case.next_request(self.workload.state_of(case))
         if due is not None:
             label, request = due

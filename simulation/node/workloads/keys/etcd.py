@@ -23,7 +23,7 @@ from simulation.node.models import expect
 from simulation.node.models.key_history import HistoryModel, ModelChange
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.events.etcd_watch import Watch, WatchStream
 from tremula.errors import Compacted, TremulaError
 from tremula.events.event import Event
@@ -129,7 +129,7 @@ class Etcd(ClientsWorkload):
 class EtcdWriter(LoopingClient[Etcd]):
     """Writes through both APIs, reads at old and new revisions, and compacts."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         random, seen = self.random, self.workload.revisions
         keys = random.sample(KEYS, random.randint(1, 4))
         value = b"%x" % random.getrandbits(32)
@@ -163,7 +163,7 @@ class EtcdWriter(LoopingClient[Etcd]):
             case 11 if random.random() < 0.4:
                 await self._etcd(client, "etcd.compact", random.choice(seen[-10:]))
 
-    async def _etcd(self, client: Client, name: str, *args: object) -> Any:
+    async def _etcd(self, client: TrioClient, name: str, *args: object) -> Any:
         """Send a request whose revision must not be below any that was seen before."""
         seen = self.workload.revisions
         before = seen[-1]
@@ -190,7 +190,7 @@ class Watcher(LoopingClient[Etcd]):
             async with self.world.open_client(self.number, self.random) as client:
                 await self.operate(client)
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         """Resume the watches on a new stream, as an etcd client does after a gateway restart."""
         random, resumed = self.random, list(self._open.values())
         self._open, self._unreleased, self._is_open, self._is_paused = {}, [], True, False

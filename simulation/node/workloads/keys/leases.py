@@ -21,8 +21,7 @@ from simulation.node.workloads.faulty_clients import FaultyClient
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
 from tremula import effects
-from tremula.client import Client
-from tremula.client.api.leases.lease import Lease
+from tremula.client import TrioClient, TrioLease
 from tremula.errors import TremulaError
 from tremula.events.event import Event, WriteData
 
@@ -85,7 +84,7 @@ def has_leases(world: Environment) -> bool:
     return node is None or bool(node.machine.connection.execute("SELECT count(*) FROM leases").get)
 
 
-async def _probe_leases(client: Client) -> None:
+async def _probe_leases(client: TrioClient) -> None:
     """Check that a renewed lease stays, and that an abandoned one expires on time."""
     kept, abandoned = f"{PREFIX}kept", f"{PREFIX}abandoned"
     async with client.lease(ttl_ms=PROBE_TTL_MS) as lease:
@@ -106,12 +105,12 @@ async def _probe_leases(client: Client) -> None:
 class LeaseClient(FaultyClient[LeasesWorkload]):
     """Holds two leases at a time, so that their renewals are batched."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(2):
                 nursery.start_soon(self._hold, client, self.random.choice(TTLS_MS))
 
-    async def _hold(self, client: Client, ttl_ms: int) -> None:
+    async def _hold(self, client: TrioClient, ttl_ms: int) -> None:
         random = self.random
         with suppress(TremulaError):  # the model checks the results of all requests
             if random.random() < 0.3:
@@ -131,13 +130,13 @@ class LeaseClient(FaultyClient[LeasesWorkload]):
                         await trio.sleep(random.random() * ttl_ms / 1000)
                     nursery.cancel_scope.cancel()
 
-    async def _record_deadlines(self, lease: Lease) -> None:
+    async def _record_deadlines(self, lease: TrioLease) -> None:
         while not lease.lost:
             until_s = max(lease.deadline, trio.current_time())
             self.workload.valid_s[lease.id] = until_s - lease.ttl_ms / 1000, until_s
             await trio.sleep(SAMPLE_S)
 
-    async def _write(self, client: Client, lease_id: int) -> None:
+    async def _write(self, client: TrioClient, lease_id: int) -> None:
         """Attach, detach or delete keys. A value is the id of its key's lease, or 0."""
         first, second = self.random.sample(KEYS, 2)
         attach = effects.put(first, f"{lease_id:x}", lease=lease_id)

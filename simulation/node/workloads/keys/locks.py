@@ -25,10 +25,9 @@ from simulation.node.workloads.faulty_clients import FaultyClient
 from simulation.node.workloads.health import Health
 from simulation.node.workloads.keys.leases import has_leases
 from simulation.violation import Violation
-from tremula import effects
-from tremula.client import Client
+from tremula import TrioHeldLock, effects
+from tremula.client import TrioClient
 from tremula.client.api.locks import Lock
-from tremula.client.api.locks.held_lock import HeldLock
 from tremula.errors import LockLost, LockTimeout, TremulaError
 from tremula.events.event import Event
 
@@ -62,7 +61,7 @@ class Locks(ClientsWorkload):
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, LockClient, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))
         self.blocks: list[Block] = []
-        self.unsent: list[HeldLock] = []  # holders with a write that is still on its way
+        self.unsent: list[TrioHeldLock] = []  # holders with a write that is still on its way
         self.names = random.sample([MUTEX, SEMAPHORE, ELECTION], 3)
         self._leases = LeaseModel(PREFIX, lambda write: lease_in_key(write.key or ""))
         self._model = LockModel(LIMITS, self._leases)
@@ -121,12 +120,12 @@ class Locks(ClientsWorkload):
         self._is_probed = True
 
 
-def _fenced_write(held: HeldLock) -> tuple[str, list[Any]]:
+def _fenced_write(held: TrioHeldLock) -> tuple[str, list[Any]]:
     write = effects.put(f"fenced/{held.name}", str(held.token))
     return "txn", list(effects.txn([held.fence], [write]).arguments)
 
 
-async def _probe_handover(client: Client) -> None:
+async def _probe_handover(client: TrioClient) -> None:
     """Check that a waiter that times out leaves the queue, and that the next one is woken."""
     acquired = trio.Event()
 
@@ -150,7 +149,7 @@ async def _probe_handover(client: Client) -> None:
             raise Violation(f"the next waiter was not woken within {HANDOVER_S_MAX} s")
 
 
-async def _release_to_expired_waiter(client: Client) -> None:
+async def _release_to_expired_waiter(client: TrioClient) -> None:
     """Release a lock just after its waiter's lease has ended, when its key may still be there."""
     async with client.lock(PROBE, ttl_ms=TTLS_MS[-1]):
         key = f"{PROBE}/{client.random.getrandbits(62) + 1:x}"
@@ -162,7 +161,7 @@ async def _release_to_expired_waiter(client: Client) -> None:
 class LockClient(FaultyClient[Locks]):
     """Takes a lock, writes under its fencing token, and sometimes breaks another client's lock."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         """Contend with two tasks, whose leases are renewed together and so expire together."""
         names, ttl_ms = self.workload.names, self.random.choice(TTLS_MS)
         name = names[int(trio.current_time() / PHASE_S) % len(names)]
@@ -170,7 +169,7 @@ class LockClient(FaultyClient[Locks]):
             for _ in range(2):
                 nursery.start_soon(self._contend, client, name, ttl_ms)
 
-    async def _contend(self, client: Client, name: str, ttl_ms: int) -> None:
+    async def _contend(self, client: TrioClient, name: str, ttl_ms: int) -> None:
         random = self.random
         with suppress(TremulaError):  # the model checks the results of all requests
             if random.random() < 0.1:
@@ -182,7 +181,7 @@ class LockClient(FaultyClient[Locks]):
                 self.maybe_fail(ttl_ms, STEP_S)
                 await self._work(client, held)
 
-    def _lock(self, client: Client, name: str, ttl_ms: int) -> Lock:
+    def _lock(self, client: TrioClient, name: str, ttl_ms: int) -> Lock:
         timeout_ms = self.random.choice(TIMEOUTS_MS)
         if name == ELECTION:
             return client.election(name).campaign(b"0", ttl_ms=ttl_ms, timeout_ms=timeout_ms)
@@ -190,7 +189,7 @@ class LockClient(FaultyClient[Locks]):
             return client.semaphore(name, LIMITS[name], ttl_ms=ttl_ms, timeout_ms=timeout_ms)
         return client.lock(name, ttl_ms=ttl_ms, timeout_ms=timeout_ms)
 
-    async def _work(self, client: Client, held: HeldLock) -> None:
+    async def _work(self, client: TrioClient, held: TrioHeldLock) -> None:
         """Write as a careless holder would: without a check, and once more much too late."""
         block = Block(held.token, trio.current_time(), trio.current_time())
         self.workload.blocks.append(block)
@@ -203,7 +202,7 @@ class LockClient(FaultyClient[Locks]):
             await self.call(f"writes with {held.token}", client.request(*_fenced_write(held)))
             nursery.cancel_scope.cancel()
 
-    async def _record_steps(self, block: Block, held: HeldLock) -> None:
+    async def _record_steps(self, block: Block, held: TrioHeldLock) -> None:
         while True:
             now = trio.current_time()
             if now > self.resumes_s + STEP_S / 2:
@@ -213,7 +212,7 @@ class LockClient(FaultyClient[Locks]):
                 block.checked_s = now
             await trio.sleep(STEP_S)
 
-    async def _break(self, client: Client, name: str) -> None:
+    async def _break(self, client: TrioClient, name: str) -> None:
         """Remove a holder or a waiter, as an operator would."""
         if queue := await client.contenders(name):
             victim = self.random.choice(queue)

@@ -10,7 +10,7 @@ from simulation.history import History, Kind, Outcome
 from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event, WriteData
 
 BURST_PROBABILITY = 0.3
@@ -68,7 +68,7 @@ class RegisterClient(LoopingClient[Registers]):
 
     written = 0
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         count = 1
         if self.random.random() < BURST_PROBABILITY:
             count = self.random.randint(2, BURST_MAX)
@@ -76,7 +76,7 @@ class RegisterClient(LoopingClient[Registers]):
             for slot in range(count):
                 nursery.start_soon(self._operate, client, self.number + slot * BURST_NUMBER_STRIDE)
 
-    async def _operate(self, client: Client, number: int) -> None:
+    async def _operate(self, client: TrioClient, number: int) -> None:
         options = self.world.options
         key = f"k{self.random.randrange(options.keys)}"
         value: str | None = None

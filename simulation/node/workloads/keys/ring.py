@@ -13,7 +13,7 @@ from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.submissions import WRITE, Submission, Submissions
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event, WriteData
 from tremula.protocol import LINEARIZABLE, LOCAL
 
@@ -73,7 +73,7 @@ class RingClient(LoopingClient[Ring]):
 
     is_created = False
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         if not self.is_created:
             await self._create(client)
         elif self.random.random() < READ_SHARE:
@@ -81,7 +81,7 @@ class RingClient(LoopingClient[Ring]):
         else:
             await self._swap(client)
 
-    async def _create(self, client: Client) -> None:
+    async def _create(self, client: TrioClient) -> None:
         submission = self.workload.submissions.begin()
         submission.planned += [
             (WRITE, key, b"%d" % ((number + 1) % SIZE)) for number, key in enumerate(KEYS)
@@ -89,7 +89,7 @@ class RingClient(LoopingClient[Ring]):
         compares = [[KEYS[0], "exists", "=", False]]
         self.is_created = await self._submit(client, submission, compares) is not None
 
-    async def _read_pages(self, client: Client) -> None:
+    async def _read_pages(self, client: TrioClient) -> None:
         """Read all keys in one or more pages, each at its own revision."""
         level = self.random.choice([LINEARIZABLE, LINEARIZABLE, LOCAL])
         limit = self.random.choice([2, 4, 100])
@@ -109,14 +109,14 @@ class RingClient(LoopingClient[Ring]):
             self.workload.pages.append(PageRead(start, values, more, revision, floor, level))
             after = entries[-1].key if entries else None
 
-    async def _read_in_transaction(self, client: Client) -> None:
+    async def _read_in_transaction(self, client: TrioClient) -> None:
         request = client.txn([], [["get", key] for key in KEYS], timeout_ms=self.timeout_ms())
         response = await self.call("read all", request)
         if response.is_ok:
             rows = response.result[1]
             check_ring({row[0]: int(row[1]) for row in rows if row}, "a transaction's reads")
 
-    async def _swap(self, client: Client) -> None:
+    async def _swap(self, client: TrioClient) -> None:
         """Turn first -> second -> third -> fourth into first -> third -> second -> fourth."""
         number = self.random.randrange(SIZE)
         numbers, rows = [number], []
@@ -144,7 +144,7 @@ class RingClient(LoopingClient[Ring]):
         await self._submit(client, submission, compares)
 
     async def _submit(
-        self, client: Client, submission: Submission, compares: list[Any]
+        self, client: TrioClient, submission: Submission, compares: list[Any]
     ) -> bool | None:
         """Submit a transaction. Return whether its comparisons held, or None after an error."""
         args = [compares, submission.items]

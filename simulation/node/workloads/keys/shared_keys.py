@@ -16,7 +16,7 @@ from simulation.node.environment import Environment
 from simulation.node.models import AppliedStep, expect
 from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, LoopingClient
 from simulation.node.workloads.submissions import WRITE
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import WriteData
 
 NUMBERS = (5_100, 5_101)  # each client number identifies a simulated host
@@ -58,7 +58,7 @@ class SharedKeys(ClientsWorkload):
 class Sharer(LoopingClient[SharedKeys]):
     """Gives a key a lease or a TTL now and then, and sends a burst of one request."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         random = self.random
         lease = None
         if random.random() < 0.3:
@@ -75,7 +75,7 @@ class Sharer(LoopingClient[SharedKeys]):
             await self.send(client, "lease.revoke", lease)
         await trio.sleep(random.random() * 2 * TTL_MS / 1000)
 
-    async def _send_drawn(self, client: Client, name: str) -> None:
+    async def _send_drawn(self, client: TrioClient, name: str) -> None:
         request = client.request(name, self._draw_args(name), timeout_ms=TIMEOUTS_MS[0])
         await self.call(f"{name} in a burst", request)
 

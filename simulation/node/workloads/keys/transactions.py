@@ -21,7 +21,7 @@ from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.node.workloads.submissions import DELETE, WRITE, Submission, Submissions
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import DeleteData, Event, WriteData
 
 CLIENTS = 3
@@ -95,7 +95,7 @@ class TransactionsClient(LoopingClient[Transactions]):
         self._history = workload.history
         self._known: dict[str, KnownKey | None] = dict.fromkeys(KEYS)
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         if self.random.random() < READ_SHARE:
             await self._read(client, self.random.choice(KEYS))
             return
@@ -106,7 +106,7 @@ class TransactionsClient(LoopingClient[Transactions]):
         else:
             await self._compare(client, keys[: self.random.choice([1, 2, 2])], deleted)
 
-    async def _read(self, client: Client, key: str) -> None:
+    async def _read(self, client: TrioClient, key: str) -> None:
         operation = self._invoke(Kind.READ, key, None)
         response = await self.call(f"get {key}", client.get(key, timeout_ms=self.timeout_ms()))
         if response.is_ok:
@@ -115,7 +115,7 @@ class TransactionsClient(LoopingClient[Transactions]):
         else:
             self._close([operation], response)
 
-    async def _compare(self, client: Client, keys: list[str], deleted: str | None) -> None:
+    async def _compare(self, client: TrioClient, keys: list[str], deleted: str | None) -> None:
         """Compare one or two keys and write them, or read them if the comparison fails."""
         submission = self._begin(keys)
         value = submission.name.encode()
@@ -128,7 +128,7 @@ class TransactionsClient(LoopingClient[Transactions]):
         args = [compares, submission.items, [["get", key] for key in keys]]
         await self._submit(client, submission, args, guarded, others)
 
-    async def _expect(self, client: Client, key: str, deleted: str | None, last: str) -> None:
+    async def _expect(self, client: TrioClient, key: str, deleted: str | None, last: str) -> None:
         """Write without comparing, ending with a put whose expected revision may fail it all."""
         submission = self._begin([last])
         value = submission.name.encode()
@@ -145,7 +145,7 @@ class TransactionsClient(LoopingClient[Transactions]):
 
     async def _submit(
         self,
-        client: Client,
+        client: TrioClient,
         submission: Submission,
         args: list[Any],
         guarded: list[Operation],

@@ -18,7 +18,7 @@ from simulation.node.workloads.clients import ClientsWorkload, FollowingClient, 
 from simulation.node.workloads.handler_checks import log_of
 from simulation.node.workloads.submissions import DELETE, WRITE, Submissions
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.events.subscription import Subscription
 from tremula.events.event import Event, ExpiryData, WriteData
 
@@ -106,7 +106,7 @@ def _changes(events: Iterable[Event]) -> list[Event]:
 class TtlClient(LoopingClient[Ttl]):
     """Writes keys with or without a short TTL, overwrites live keys, and deletes keys."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         key = self.random.choice(KEYS)
         submission = self.workload.submissions.begin()
         name = submission.name
@@ -130,7 +130,7 @@ class TtlClient(LoopingClient[Ttl]):
 class Watcher(FollowingClient[Ttl]):
     """Watches the keys from the beginning."""
 
-    def subscribe(self, client: Client) -> Subscription:
+    def subscribe(self, client: TrioClient) -> Subscription:
         return client.watch(PREFIX, self.newest + 1)
 
     async def on_event(self, event: Event, before: int) -> None:

@@ -16,7 +16,7 @@ from simulation.node.environment import Environment
 from simulation.node.hosts import client_host
 from simulation.node.workloads.liveness.bounds import BOUNDS, JOB_LEASE, LOST_WORKER_DELAYS
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.jobs.work import worker as job_worker
 from tremula.jobs.definition import JobDispatcher, Policy
 
@@ -60,7 +60,7 @@ class LostWorker:
                 world.site.scheduler.resume(client_host(VICTIM))
                 nursery.cancel_scope.cancel()
 
-    async def _play(self, client: Client, nursery: trio.Nursery) -> None:
+    async def _play(self, client: TrioClient, nursery: trio.Nursery) -> None:
         await self._start_worker(client, nursery, VICTIM, workers=1)
         if self._fault == "frozen":
             self._world.site.scheduler.stall(client_host(VICTIM), inf)
@@ -78,7 +78,7 @@ class LostWorker:
         await job.wait(timeout_ms=60_000)
         self._check(await client.request("job.show", [QUEUE, job.id]))
 
-    async def _inject(self, client: Client) -> None:
+    async def _inject(self, client: TrioClient) -> None:
         world, host = self._world, client_host(VICTIM)
         if self._fault == "unplug":
             cut_between(world.stage, [host], world.names)
@@ -113,7 +113,7 @@ class LostWorker:
             raise Violation(f"a job counts {shown['losses']} losses after a {self._fault}")
 
     async def _start_worker(
-        self, client: Client, nursery: trio.Nursery, number: int, workers: int
+        self, client: TrioClient, nursery: trio.Nursery, number: int, workers: int
     ) -> None:
         with self._world.site.scheduler.on_host(client_host(number)):
             nursery.start_soon(self._work, number)

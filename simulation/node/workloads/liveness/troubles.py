@@ -19,7 +19,7 @@ from simulation.node.workloads.liveness import application
 from simulation.node.workloads.liveness.application import NAME, WORK_S
 from simulation.violation import Violation
 from tremula import CallExpired, Effect, GiveUp, HookContext, Snooze, effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.runtime.api.decorators import job
 from tremula.runtime.loading.registry import Registry
 
@@ -108,47 +108,47 @@ class Troubles:
         await trio.sleep(WORK_S)
         store.put(behavior, commits + 1)
 
-    async def run(self, client: Client) -> None:
+    async def run(self, client: TrioClient) -> None:
         self._world.record("world", f"troubled keys: {', '.join(self._world.options.troubles)}")
         async with trio.open_nursery() as nursery:
             for kind in self._world.options.troubles:
                 nursery.start_soon(getattr(self, f"_{kind}"), client)
 
-    async def _publish(self, client: Client, behavior: str, keys: list[str]) -> None:
+    async def _publish(self, client: TrioClient, behavior: str, keys: list[str]) -> None:
         await client.publish_batch([[f"probes.troubled.{behavior}", key, b""] for key in keys])
 
     def _keys(self, prefix: str, count: int) -> list[str]:
         return [f"{prefix}/{self._random.getrandbits(32)}" for _ in range(count)]
 
-    async def _publish_gradually(self, client: Client, behavior: str) -> None:
+    async def _publish_gradually(self, client: TrioClient, behavior: str) -> None:
         for key in self._keys(behavior, self._count):
             async with self._pace:
                 await self._publish(client, behavior, [key])
                 await trio.sleep(NEW_KEY_EVERY_S)
 
-    async def _failing(self, client: Client) -> None:
+    async def _failing(self, client: TrioClient) -> None:
         await self._publish_gradually(client, "failing")
         await self._blocked(client)
 
-    async def _blocked(self, client: Client) -> None:
+    async def _blocked(self, client: TrioClient) -> None:
         """Queue many good events behind one that fails."""
         keys = self._keys("blocked", 1)
         await self._publish(client, "failing", keys)
         await self._publish(client, "good", keys * self._count)
 
-    async def _snoozed(self, client: Client) -> None:
+    async def _snoozed(self, client: TrioClient) -> None:
         await self._publish(client, "snoozed", self._keys("snoozed", self._count))
 
-    async def _slow(self, client: Client) -> None:
+    async def _slow(self, client: TrioClient) -> None:
         await self._publish(client, "slow", self._keys("slow", 4) * (self._count // 4))
 
-    async def _busy(self, client: Client) -> None:
+    async def _busy(self, client: TrioClient) -> None:
         await self._publish(client, "busy", self._keys("busy", 1) * self._count)
 
-    async def _dead_letters(self, client: Client) -> None:
+    async def _dead_letters(self, client: TrioClient) -> None:
         await self._publish_gradually(client, "dead")
 
-    async def _overloaded(self, client: Client) -> None:
+    async def _overloaded(self, client: TrioClient) -> None:
         """Call one key too often, and count its results once its queue has long been full."""
         work_s = SLEEP_S["overloaded"]
         excess = self._random.choice([1.5, 3.0])
@@ -170,15 +170,15 @@ class Troubles:
         if served < SERVED_SHARE_MIN * capacity:
             raise Violation(f"an overloaded key serves {served} calls of a possible {capacity:g}")
 
-    async def _conflicting(self, client: Client) -> None:
+    async def _conflicting(self, client: TrioClient) -> None:
         await self._publish(client, "hook_commits", self._keys("conflicting", self._count))
         await self._check_commits(client, "hook_commits", self._hook_runs_max)
 
-    async def _conflicting_jobs(self, client: Client) -> None:
+    async def _conflicting_jobs(self, client: TrioClient) -> None:
         await client.submit_many([effects.submit(NAME, "job_commits")] * self._count)
         await self._check_commits(client, "job_commits", JOB_RUNS_MAX)
 
-    async def _check_commits(self, client: Client, counter: str, runs_max: float) -> None:
+    async def _check_commits(self, client: TrioClient, counter: str, runs_max: float) -> None:
         """Check that all transactions on a counter commit in time, and with few runs."""
         await trio.sleep(self._count * COMMIT_S_MAX)
         entry = await client.get(counter)

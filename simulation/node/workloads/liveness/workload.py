@@ -46,7 +46,7 @@ from simulation.node.workloads.liveness.troubles import (
 from simulation.options import Options
 from simulation.violation import Violation
 from tremula import effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.runtime.loading.registry import Registry
 
@@ -249,7 +249,7 @@ class Prober(Actor[Liveness]):
 
     async def run(self, node: str) -> None:
         await self.workload.has_begun.wait()
-        probes: list[Callable[[Client, str], Awaitable[None]]]
+        probes: list[Callable[[TrioClient, str], Awaitable[None]]]
         probes = [self._put, self._call, self._publish, self._submit]
         self.random.shuffle(probes)
         pause_s = PROBE_EVERY_S * self.world.options.nodes
@@ -277,36 +277,38 @@ class Prober(Actor[Liveness]):
                 elif turn + 1 >= 2 * len(probes):
                     await trio.sleep(self.random.uniform(0, 2 * pause_s))
 
-    async def _collect_receipts(self, client: Client, revision: int) -> None:
+    async def _collect_receipts(self, client: TrioClient, revision: int) -> None:
         async with client.subscribe(f"receipts.{self.number}", revision) as receipts:
             async for receipt in receipts:
                 self._receipts[receipt.key].set()
 
     @contextmanager
-    def _probe(self, client: Client, kind: str, key: str, due_in_s: float = 0.0) -> Iterator[None]:
+    def _probe(
+        self, client: TrioClient, kind: str, key: str, due_in_s: float = 0.0
+    ) -> Iterator[None]:
         connector = client.dispatcher.connector
         self.record(f"{kind} {key} at {connector.endpoint[0]}")
         with self.workload.bounded(kind, key, due_in_s):
             yield
         self.record(f"{kind} {key} ok at {connector.endpoint[0]}")
 
-    async def _put(self, client: Client, key: str) -> None:
+    async def _put(self, client: TrioClient, key: str) -> None:
         with self._probe(client, "put", key):
             await client.put(key, b"", timeout_ms=TIMEOUT_MS)
 
-    async def _call(self, client: Client, key: str) -> None:
+    async def _call(self, client: TrioClient, key: str) -> None:
         """Call the hook, and wait for the timer that it sets."""
         with self._probe(client, "call", key):
             await client.call(NAME, b"", topic="probes.call", key=key, timeout_ms=TIMEOUT_MS)
         with self._probe(client, "timer", key, due_in_s=TIMER_S):
             await self._receipts[key].wait()
 
-    async def _publish(self, client: Client, key: str) -> None:
+    async def _publish(self, client: TrioClient, key: str) -> None:
         with self._probe(client, "event", key):
             await client.publish("probes.event", b"", key=key, timeout_ms=TIMEOUT_MS)
             await self._receipts[key].wait()
 
-    async def _submit(self, client: Client, key: str) -> None:
+    async def _submit(self, client: TrioClient, key: str) -> None:
         with self._probe(client, "job", key):
             name, arguments = effects.submit(NAME, "probe", key)
             await client.request(name, arguments, timeout_ms=TIMEOUT_MS)

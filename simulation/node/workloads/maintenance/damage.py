@@ -20,7 +20,7 @@ from simulation.node.machine import Machine
 from simulation.node.sqlite_disk import WriteFault
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event
 
 NUMBER: Final = 1_730  # each client number identifies a simulated host
@@ -66,7 +66,7 @@ class Damage(ClientsWorkload):
 class Damaging(LoopingClient[Damage]):
     """Writes a large value, and has a disk mishandle one of its pages."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         workload = self.workload
         if (victim := workload.choose_victim()) is not None:
             workload.faults += 1

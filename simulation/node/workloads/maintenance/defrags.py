@@ -10,7 +10,7 @@ import trio
 
 from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
-from tremula.client import Client
+from tremula.client import TrioClient
 
 NUMBER: Final = 1_710  # each client number identifies a simulated host
 
@@ -25,7 +25,7 @@ class Defrags(ClientsWorkload):
 class Defragmenting(LoopingClient[Defrags]):
     """Starts a defragmentation of the node that it is connected to."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         await self.call("defrag", client.request("defrag.start", timeout_ms=self.timeout_ms()))
         await trio.sleep(self.random.uniform(0.5, 3))
         self.disconnect()

@@ -16,7 +16,7 @@ from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import log_of
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import VALUE_OR_PAYLOAD, Event
 
 NUMBER = 2_900  # each client number identifies a simulated host
@@ -66,14 +66,14 @@ class Eraser(RoundsClient[Erasures]):
 
     ROUNDS = 4
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         if self.random.random() < RUN_SHARE:
             await self._erase_run(client)
         else:
             await self._erase_key_or_event(client)
         await self.finish(client)
 
-    async def _erase_run(self, client: Client) -> None:
+    async def _erase_run(self, client: TrioClient) -> None:
         """Act as a run's worker. A real one could still send a secret after the erasure."""
         queue = member = f"erased-{self.random.getrandbits(32):x}"
         group = f"job.{queue}"
@@ -95,7 +95,7 @@ class Eraser(RoundsClient[Erasures]):
         if (started := await self.send(client, "erasure.start", None, run)).is_ok:
             self.workload.pending[started.result] = secrets
 
-    async def _erase_key_or_event(self, client: Client) -> None:
+    async def _erase_key_or_event(self, client: TrioClient) -> None:
         key = f"{PREFIX}{self.random.getrandbits(32):x}"
         written = [await self._write(client, "put", key) for _ in range(2)]
         await self.send(client, "txn", [], [["get", key]], [])  # the session remembers the value
@@ -116,7 +116,7 @@ class Eraser(RoundsClient[Erasures]):
         return b"secret-%016x" % self.random.getrandbits(64)
 
     async def _write(
-        self, client: Client, name: str, *args: str
+        self, client: TrioClient, name: str, *args: str
     ) -> tuple[int, bytes, bytes] | None:
         """Write a new secret. Return the revision, the value and the secret."""
         secret = self._draw_secret()
@@ -126,7 +126,7 @@ class Eraser(RoundsClient[Erasures]):
         )
         return (response.result, value, secret) if response.is_ok else None
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """Poll the pending erasures, search the files after each finished one, and return whether
         all are done."""
         workload = self.workload

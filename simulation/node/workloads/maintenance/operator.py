@@ -11,7 +11,7 @@ import trio
 
 from simulation.node.environment import Environment
 from simulation.node.workloads import Workload
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 
 NUMBER = 900  # each client number identifies a simulated host
@@ -60,7 +60,7 @@ class Operator(Workload):
             world.is_changing_members = False
         self._is_done = True
 
-    async def _act(self, client: Client) -> None:
+    async def _act(self, client: TrioClient) -> None:
         world, random = self.world, self.random
         leader = world.leader()
         if leader is None:
@@ -86,7 +86,7 @@ class Operator(Workload):
             world.add(name, joins=True).start()
         await act(client, name)
 
-    async def add(self, client: Client, name: str) -> None:
+    async def add(self, client: TrioClient, name: str) -> None:
         """Add a running node as a learner, and promote it once it has caught up.
 
         If it does not catch up, remove it and add it again: after a power cut its former directory
@@ -100,10 +100,10 @@ class Operator(Workload):
                 return
             await self.remove(client, name)
 
-    async def remove(self, client: Client, name: str) -> None:
+    async def remove(self, client: TrioClient, name: str) -> None:
         await self._request(client, "member.remove", [name])
 
-    async def replace(self, client: Client, name: str) -> None:
+    async def replace(self, client: TrioClient, name: str) -> None:
         """Wipe a node's disk, and replace the node with a new one of the same name."""
         machine = self.world.machines[name]
         while machine.is_alive:
@@ -116,7 +116,7 @@ class Operator(Workload):
         await self.add(client, name)
 
     async def _request(
-        self, client: Client, request: str, arguments: list[str], tries: int = 1_000_000
+        self, client: TrioClient, request: str, arguments: list[str], tries: int = 1_000_000
     ) -> bool:
         """Send a request until it succeeds, at most `tries` times."""
         for _ in range(tries):

@@ -39,7 +39,7 @@ from simulation.node.workloads.health import Health
 from simulation.node.workloads.webhooks import webhook_senders
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import Effect, respond
 from tremula.events.event import Event, WriteData
 from tremula.runtime.api.context import HookContext
@@ -194,7 +194,7 @@ class IncomingWebhooks(ClientsWorkload):
 class Gateway(LoopingClient[IncomingWebhooks]):
     """Passes the senders' requests to the production receiver."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         turn = math.floor(trio.current_time() / EVERY_S) + 1
         await trio.sleep_until(turn * EVERY_S)
         if self.stopping:
@@ -234,7 +234,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
                 raise Violation(f"repetitions of {name} got different replies")
         delivery.replies.add(reply)
 
-    async def _check_late_gateway(self, client: Client, delivery: SentDelivery) -> None:
+    async def _check_late_gateway(self, client: TrioClient, delivery: SentDelivery) -> None:
         """Check that a gateway still gets the reply if it found none stored a moment earlier."""
         if delivery.healthy_replies - {None}:
             revision = self.workload.published(delivery)[0].revision
@@ -243,7 +243,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
             if response.is_ok and response.result is None and age_s < 10:
                 raise Violation(f"a repetition of delivery {delivery.number} would get no reply")
 
-    async def _forge(self, client: Client, delivery: SentDelivery) -> None:
+    async def _forge(self, client: TrioClient, delivery: SentDelivery) -> None:
         """Check that a request with a retired secret, another body or a wrong time gets 401."""
         kind, secrets = delivery.kind, self.workload.secrets
         flaws = ["secret", "proof", *["body"] * (kind != "gitlab")]  # GitLab signs nothing
@@ -260,7 +260,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
         if response.status_code != 401:
             raise Violation(f"a forged request of {kind} ({flaw}) got {response.status_code}")
 
-    async def _send_large_body(self, client: Client, delivery: SentDelivery) -> None:
+    async def _send_large_body(self, client: TrioClient, delivery: SentDelivery) -> None:
         """Check that a genuine request with one byte too many gets 413, which ends its retries."""
         body = webhook_senders.body_of(delivery.kind, -1, 0).ljust(BODY_BYTES_MAX + 1)
         secret = self.workload.secrets[1]
@@ -270,7 +270,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
             raise Violation(f"a body of {len(body)} bytes got {status}, expected 413")
 
     async def _receive(
-        self, client: Client, delivery: SentDelivery, headers: dict[str, str], body: bytes
+        self, client: TrioClient, delivery: SentDelivery, headers: dict[str, str], body: bytes
     ) -> Response:
         incoming = Incoming(
             path=f"/hooks/{delivery.topic}",

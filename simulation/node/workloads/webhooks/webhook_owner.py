@@ -40,7 +40,7 @@ from simulation.node.workloads.webhooks.webhook_receiver import (
     ReceiverNetwork,
 )
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.event import (
     DisabledData,
@@ -51,7 +51,7 @@ from tremula.events.event import (
     ReplayData,
 )
 
-Step = Callable[["Client"], Awaitable[None]]
+Step = Callable[["TrioClient"], Awaitable[None]]
 PATTERNS: Final = ("shop.*.*", "shop.order.>", "shop.*.created", "shop.order.*")
 FORMS: Final[tuple[dict[str, Any], ...]] = (
     {},
@@ -124,7 +124,7 @@ class Owner(LoopingClient[SharedState]):
     def _revision(self) -> int:
         return len(self.world.archive.events)
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         if self.steps:
             await self.steps[0](client)
             del self.steps[0]
@@ -149,11 +149,11 @@ class Owner(LoopingClient[SharedState]):
 
     # --- the definition ---
 
-    async def _create(self, client: Client) -> None:
+    async def _create(self, client: TrioClient) -> None:
         while not await self._try_to_create(client):
             self._name += "x"  # the request may still take effect
 
-    async def _try_to_create(self, client: Client) -> bool:
+    async def _try_to_create(self, client: TrioClient) -> bool:
         """Request a webhook with random settings, and return whether it was created."""
         random, host = self.random, f"receiver-{len(self.workload.network.receivers)}.example"
         settings = {**RETRIES, **random.choice(FORMS), **self._draw_credentials()}
@@ -184,7 +184,7 @@ class Owner(LoopingClient[SharedState]):
             await self._wait_for(lambda: self.webhook.state.version is not None)
         return self.webhook.state.version is not None
 
-    async def _create_again(self, client: Client) -> None:
+    async def _create_again(self, client: TrioClient) -> None:
         request = client.webhooks.create("https://other.example/", "shop.>", name=self._name)
         if (await self.call("create", request)).is_ok:
             raise Violation(f"create replaced {self._name}, which existed")
@@ -254,7 +254,7 @@ class Owner(LoopingClient[SharedState]):
             self.webhook.versions.pop()
         return response
 
-    async def _rotate(self, client: Client) -> None:
+    async def _rotate(self, client: TrioClient) -> None:
         if (current := self._current()) is None:
             return
         overlap_ms = self.random.choice((0, 700, 1_500, None))
@@ -285,7 +285,7 @@ class Owner(LoopingClient[SharedState]):
         if not overlap_ms:
             del version.secrets[1:]
 
-    async def _update(self, client: Client) -> None:
+    async def _update(self, client: TrioClient) -> None:
         if (current := self._current()) is None:
             return
         headers = {**current.settings.get("headers", {}), "X-Version": str(self._revision)}
@@ -296,7 +296,7 @@ class Owner(LoopingClient[SharedState]):
         version = replace(current, settings={**current.settings, **changes})
         await self._change("update", version, client.webhooks.update(self._name, changes))
 
-    async def _move(self, client: Client) -> None:
+    async def _move(self, client: TrioClient) -> None:
         """Change the URL, possibly while a challenge to the old URL is still in flight."""
         if (current := self._current()) is None:
             return
@@ -319,7 +319,7 @@ class Owner(LoopingClient[SharedState]):
     async def _verify_again(self, request: Awaitable[Any]) -> None:
         await self.call("verify", request)
 
-    async def _delete(self, client: Client) -> None:
+    async def _delete(self, client: TrioClient) -> None:
         if self._current() is None or not self._is_certain:
             self._name += "x"  # a late request would hit the next webhook of this name
             return
@@ -333,7 +333,7 @@ class Owner(LoopingClient[SharedState]):
 
     # --- enabling, testing and resending ---
 
-    async def _enable(self, client: Client, start: int | None = None) -> RequestResult:
+    async def _enable(self, client: TrioClient, start: int | None = None) -> RequestResult:
         window = [self._revision, math.inf]
         self.enables.append(window)
         response = None
@@ -348,7 +348,7 @@ class Owner(LoopingClient[SharedState]):
             window[1] = self._revision
         return response
 
-    async def _pause(self, client: Client) -> None:
+    async def _pause(self, client: TrioClient) -> None:
         """Disable the webhook for a while, then resume where it stopped or at another event."""
         before = self._revision
         response = await self.call("disable", client.webhooks.disable(self._name, PAUSED))
@@ -370,7 +370,7 @@ class Owner(LoopingClient[SharedState]):
         if (await self._enable(client, start)).outcome is Outcome.OK and was_disabled:
             self._restart = start, self.webhook.status_events_of("hooks.hook.enabled")[-1].revision
 
-    async def _test(self, client: Client) -> None:
+    async def _test(self, client: TrioClient) -> None:
         current, sent = self._current(), len(self.receiver.requests)
         event = {"topic": "shop.order.paid", "payload": {"total": 99, "note": "test"}}
         response = await self.call("test", client.webhooks.test(self._name, event))
@@ -401,7 +401,7 @@ class Owner(LoopingClient[SharedState]):
             if webhook.events[event.data[FailedData.REVISION]].revision not in again
         }
 
-    async def _resend(self, client: Client) -> None:
+    async def _resend(self, client: TrioClient) -> None:
         dead_letters, wanted = self._dead_letters(), self.webhook.expected_events()
         revisions = [event.revision for event in wanted.values()]
         dead = [revision for revision in dead_letters if revision in wanted]
@@ -423,7 +423,7 @@ class Owner(LoopingClient[SharedState]):
             ):
                 raise Violation(f"resend {self._name} {revision} left the dead letter in place")
 
-    async def _recover(self, client: Client) -> None:
+    async def _recover(self, client: TrioClient) -> None:
         """Resend the dead letters since a random time, and check that exactly those are resent."""
         dead_letters, before, is_certain = self._dead_letters(), self._revision, self._is_certain
         since_ms = self.random.choice([0, *(event.wall_ms for event in dead_letters.values())])
@@ -447,7 +447,7 @@ class Owner(LoopingClient[SharedState]):
 
     # --- finishing ---
 
-    async def _finish(self, client: Client) -> None:
+    async def _finish(self, client: TrioClient) -> None:
         """Wait until every event is delivered and in the history."""
         self.receiver.is_flaky = False
         for length in range(len(f"ep_{self.number}"), len(self._name)):
@@ -462,7 +462,7 @@ class Owner(LoopingClient[SharedState]):
                 raise Violation(f"{self._name}: {problem}")
             await trio.sleep(0.4)
 
-    async def _find_unfinished(self, client: Client) -> str | None:
+    async def _find_unfinished(self, client: TrioClient) -> str | None:
         """Describe what has yet to be delivered or recorded, or return None if nothing has."""
         webhook = self.webhook
         if not webhook.state.is_enabled:
@@ -500,7 +500,7 @@ class Owner(LoopingClient[SharedState]):
         unsent = [position for position in self.webhook.expected_events() if position not in sent]
         return f"events {unsent[:10]} were not sent after the start {start}" if unsent else None
 
-    async def _find_missing_history(self, client: Client) -> str | None:
+    async def _find_missing_history(self, client: TrioClient) -> str | None:
         """Compare the delivery history with the real requests, and describe what it still lacks."""
         before, rows = self._revision, list[dict[str, Any]]()
         while page := await client.webhooks.deliveries(

@@ -37,7 +37,7 @@ from simulation.node.workloads.webhooks.webhook_receiver import (
     ReceiverNetwork,
 )
 from simulation.violation import Violation
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import publish
 from tremula.events.event import Event
 from tremula.runtime.loading.registry import Registry
@@ -139,7 +139,7 @@ class WebhooksWorkload(ClientsWorkload):
 class ShopPublisher(LoopingClient[WebhooksWorkload]):
     """Publishes events until the owners have run all their steps."""
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         random, workload = self.random, self.workload
         if not any(owner.steps for owner in workload.owners):
             self.stopping = True
@@ -187,7 +187,7 @@ class Outage(LoopingClient[WebhooksWorkload]):
         self.receiver.webhook.follow(self.world.archive.events)
         return self.receiver.webhook.state.is_enabled
 
-    async def operate(self, client: Client) -> None:
+    async def operate(self, client: TrioClient) -> None:
         receiver, health = self.receiver, self.workload.health
         receiver.is_down, first = True, len(receiver.requests)
         alerts = [publish(ALERT, self.workload.payload(self.random), key=key) for key in "abc"]

@@ -138,7 +138,7 @@ def test_a_command_runs_against_a_temporary_tls_cluster(tmp_path: Path) -> None:
     folder = tmp_path / "elsewhere"
     folder.mkdir()
     (folder / "mine.py").write_text(
-        "from hooks.registry import hook\n@hook('a.*')\ndef seen(context): print('got it')\n"
+        "from tremula import hook\n@hook('a.*')\ndef seen(context): print('got it')\n"
     )
     (folder / "hooks.toml").write_text('[hooks]\nmodules = ["mine"]\n')
     publish = f"{shlex.join(CLUSTER)} pub a.b x --wait-for seen && exit 7"

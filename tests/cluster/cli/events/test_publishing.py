@@ -6,7 +6,7 @@ from cluster.cli.console.output import Output
 from cluster.cli.framework.patterns import warn_if_unmatched, warn_if_unpublished
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.harness.cli_node import run_at
-from tremula.client import open_client
+from tremula.client import open_trio_client
 from tremula.events.topics import Pattern
 from tremula.net.address import parse_address
 
@@ -145,7 +145,7 @@ async def test_a_pattern_hidden_by_publish_topics_gets_a_warning(
 ) -> None:
     """The warning names the setting, and says where to find the events."""
     note = f'publish_topics hides every event that matches "{pattern}" from subscribers'
-    async with open_client([parse_address(endpoint)]) as client:
+    async with open_trio_client([parse_address(endpoint)]) as client:
         await warn_if_unpublished(Output(as_json=False), client, Pattern(pattern))
         assert capsys.readouterr().err == ""
         await client.hooks.set_publish_topics(["hooks.cluster.*"])

@@ -11,13 +11,13 @@ import trio
 from cluster.cli.console.quantities import show_size
 from tests.cluster.cli.trimmed import wait_until_trimmed
 from tests.harness.cli_node import run, run_at
-from tremula.client import open_client
+from tremula.client import open_trio_client
 from tremula.net.address import parse_address
 
 
 def _request(endpoint: str, name: str, *arguments: Any) -> Any:
     async def send() -> Any:
-        async with open_client([parse_address(endpoint)]) as client:
+        async with open_trio_client([parse_address(endpoint)]) as client:
             return await client.request(name, arguments)
 
     return trio.run(send)

@@ -13,7 +13,7 @@ import trio
 from tests.harness.cli_node import allow_slow_responses, run, run_at
 from tests.harness.paths import ROOT
 from tests.harness.waiting import until_sync
-from tremula.client.api.jobs import JobHandle
+from tremula import TrioJobHandle
 from tremula.client.blocking import open_client
 
 
@@ -205,20 +205,20 @@ def test_waiting_without_a_timeout_lasts_until_the_job_ends(
     endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The job is completed only after the command's first wait has timed out."""
-    wait = JobHandle.wait
+    wait = TrioJobHandle.wait
 
     def complete() -> None:
         with open_client(endpoint) as client, client.jobs("late") as jobs:
             next(jobs).complete("sent")
 
-    async def time_out_first(job: JobHandle, **_: object) -> None:
-        monkeypatch.setattr(JobHandle, "wait", wait)
+    async def time_out_first(job: TrioJobHandle, **_: object) -> None:
+        monkeypatch.setattr(TrioJobHandle, "wait", wait)
         try:
             await wait(job, timeout_ms=1)
         finally:
             await trio.to_thread.run_sync(complete)
 
-    monkeypatch.setattr(JobHandle, "wait", time_out_first)
+    monkeypatch.setattr(TrioJobHandle, "wait", time_out_first)
     ran = run_at(endpoint, "job", "submit", "late", "send", "--wait")
     assert (ran.code, ran.out.strip()) == (0, "sent")
     assert "waiting for job " in ran.err

@@ -10,7 +10,7 @@ from tests.cluster.features.webhooks.deliveries import OPENED, arrived
 from tests.harness.processes import RealCluster
 from tests.harness.servers.receiver import running_receiver
 from tests.harness.waiting import until
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 from tremula.errors import Forbidden, Rejected, Vetoed
 
 pytestmark = pytest.mark.slow
@@ -19,12 +19,14 @@ HOUR_MS = 3_600_000
 GRANTS = ["keys.write:own/", "leases.use"]
 
 
-def with_token(cluster: RealCluster, token: str, label: str) -> AbstractAsyncContextManager[Client]:
+def with_token(
+    cluster: RealCluster, token: str, label: str
+) -> AbstractAsyncContextManager[TrioClient]:
     options = ClientOptions(token=token, timeout_ms=20_000)
-    return open_client([cluster.endpoint(label)], tls=cluster.context(), options=options)
+    return open_trio_client([cluster.endpoint(label)], tls=cluster.context(), options=options)
 
 
-async def race(writer: Client, revoker: Client, key: str) -> bool:
+async def race(writer: TrioClient, revoker: TrioClient, key: str) -> bool:
     """Attach a key to a lease while that is revoked. Return whether it was written and lost."""
     lease, revisions = await revoker.request("lease.grant", [HOUR_MS]), []
 

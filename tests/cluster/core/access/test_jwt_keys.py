@@ -29,7 +29,7 @@ from tests.cluster.core.access.providers import (
 from tests.cluster.served_node import served
 from tests.harness.waiting import until
 from tests.tremula.net.addresses import GOOD, resolving, unresponsive_server
-from tremula.client import ClientOptions, open_client
+from tremula.client import ClientOptions, open_trio_client
 from tremula.errors import Unreachable
 
 
@@ -165,7 +165,7 @@ async def test_a_client_outlasts_an_outage_of_the_provider() -> None:
         async with (
             started(server) as provider,
             served(provider=provider) as port,
-            open_client([("127.0.0.1", port.port)], options=options) as client,
+            open_trio_client([("127.0.0.1", port.port)], options=options) as client,
             trio.open_nursery() as nursery,
         ):
             nursery.start_soon(client.get, "k")

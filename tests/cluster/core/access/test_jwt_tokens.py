@@ -23,7 +23,7 @@ from tests.cluster.core.access.providers import (
     signed_token,
 )
 from tests.cluster.served_node import served
-from tremula.client import ClientOptions, open_client
+from tremula.client import ClientOptions, open_trio_client
 from tremula.errors import Forbidden, Unauthorized
 
 
@@ -192,7 +192,7 @@ async def test_connection_ends_when_the_jwt_expires(tmp_path: Path) -> None:
     async with served(provider=provider(tmp_path, roles={"ops": "reader"})) as port:
         token = signed_token(left_s=-26)  # four seconds of the allowed clock skew remain
         endpoints = [("127.0.0.1", port.port)]
-        async with open_client(endpoints, options=ClientOptions(token=token)) as client:
+        async with open_trio_client(endpoints, options=ClientOptions(token=token)) as client:
             assert await client.get("k") is None
             with pytest.raises(Forbidden, match="jwt:ann lacks"):
                 await client.put("k", b"v")

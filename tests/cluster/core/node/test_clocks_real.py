@@ -8,7 +8,7 @@ import pytest
 from tests.harness.leaders import make_leader
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 HOUR_S = 3600.0
 TTL_MS = 2_000
@@ -42,7 +42,7 @@ async def test_a_clock_that_is_an_hour_off_does_not_affect_expiry(
         await cluster.until_converged()
 
 
-async def expires(client: Client, key: str) -> None:
+async def expires(client: TrioClient, key: str) -> None:
     """Put a key with a TTL, wait until it expires, and check that it did not expire early."""
     before = time.monotonic()
     await client.put(key, b"", ttl_ms=TTL_MS)

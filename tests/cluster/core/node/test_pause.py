@@ -9,7 +9,7 @@ import trio.testing
 from tests.harness.leaders import status_of
 from tests.harness.load import open_load
 from tests.harness.processes import RealCluster
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 
 READS = 50
@@ -76,11 +76,11 @@ async def test_paused_leader_comes_back_without_an_election(tmp_path: Path) -> N
         assert (after["leader"], after["term"]) == (new, during["term"])
 
 
-async def _collect(client: Client, values: list[bytes | None]) -> None:
+async def _collect(client: TrioClient, values: list[bytes | None]) -> None:
     values.append(await _read(client))
 
 
-async def _read(client: Client) -> bytes | None:
+async def _read(client: TrioClient) -> bytes | None:
     """Return the value of x, or None if the request fails, which is not a stale read."""
     try:
         entry = await client.get("x")

@@ -17,16 +17,16 @@ from tests.harness.leaders import stable_leader
 from tests.harness.ports import HOST, free_port_numbers
 from tests.harness.processes import CLIENT, RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 from tremula.errors import Forbidden, Unauthorized
 
 
 def client_of(
     cluster: RealCluster, label: str, token: str | None
-) -> AbstractAsyncContextManager[Client]:
+) -> AbstractAsyncContextManager[TrioClient]:
     """Open a client that presents the tests' certificate and a token."""
     options = ClientOptions(token=token)
-    return open_client([cluster.endpoint(label)], tls=cluster.context(), options=options)
+    return open_trio_client([cluster.endpoint(label)], tls=cluster.context(), options=options)
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from tests.harness.cli_node import run
 from tests.harness.ports import HOST, free_port_numbers
 from tests.harness.processes import CLIENT, RealCluster
 from tests.harness.waiting import TIMEOUT_S, until
-from tremula.client import ClientOptions, open_client
+from tremula.client import ClientOptions, open_trio_client
 from tremula.errors import Unauthorized
 from tremula.net.tls import client_context
 
@@ -54,7 +54,7 @@ async def test_a_revocation_reaches_every_port(tmp_path: Path) -> None:
         assert "while it is connected" in (await revoke_ann()).err
         options = ClientOptions(token=(await admin.tokens.create("t", roles=["admin"]))["token"])
         async with (
-            open_client([cluster.endpoint("b")], tls=ann, options=options) as client,
+            open_trio_client([cluster.endpoint("b")], tls=ann, options=options) as client,
             client.subscribe("orders.>") as events,
         ):
             assert (await get(port, "/metrics", ann))[0] == 200

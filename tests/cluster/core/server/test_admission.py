@@ -13,7 +13,7 @@ from tests.cluster.client_cluster import cluster_of
 from tests.cluster.tokens import apply, client_with, token_with
 from tests.harness.entries import Driver
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import (
     Forbidden,
     LimitExceeded,
@@ -38,7 +38,7 @@ FREE = {
 """Requests that need no grant, because they affect only the caller and name nothing else."""
 
 
-async def outcome(client: Client, name: str, args: list[Any]) -> str:
+async def outcome(client: TrioClient, name: str, args: list[Any]) -> str:
     """Return the grant that a request lacks, or "" if it was authorized, whatever its result."""
     try:
         await client.request(name, args)

@@ -16,14 +16,14 @@ from pubsub.index import event_index, event_query
 from pubsub.index.event_terms import RecentIndex
 from pubsub.log import Columns
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of, outcome_of
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Malformed
 
 pytestmark = pytest.mark.idle_clock
 
 
 @asynccontextmanager
-async def store(limits: ServerLimits | None = None) -> AsyncIterator[tuple[Cluster, Client]]:
+async def store(limits: ServerLimits | None = None) -> AsyncIterator[tuple[Cluster, TrioClient]]:
     """Run a node with thirty events on three topics, with one correlation id per ten."""
     async with cluster_of(1, limits) as cluster, client_of(cluster) as client:
         for number in range(1, 31):
@@ -37,7 +37,7 @@ async def store(limits: ServerLimits | None = None) -> AsyncIterator[tuple[Clust
         yield cluster, client
 
 
-async def query_revisions(client: Client, limit: int | None = None, **wanted: Any) -> list[int]:
+async def query_revisions(client: TrioClient, limit: int | None = None, **wanted: Any) -> list[int]:
     """Return the revisions from all pages of a query."""
     revisions: list[int] = []
     async for page in client.every_event(limit=limit, **wanted):

@@ -13,7 +13,7 @@ from cluster.core.server import idle_groups
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.harness.waiting import until
 from tests.pubsub.floors import floor_min
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.groups.consumer import Consumer
 
 pytestmark = pytest.mark.idle_clock
@@ -23,7 +23,7 @@ both_modes = pytest.mark.parametrize("mode", ["partitioned", "competing"])
 @asynccontextmanager
 async def idle_consumers(
     mode: str, count: int = 2
-) -> AsyncIterator[tuple[Cluster, Client, list[Consumer]]]:
+) -> AsyncIterator[tuple[Cluster, TrioClient, list[Consumer]]]:
     """Run a consumer for each of the groups g0, g1 and so on, and wait until all are idle."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         consumers = []

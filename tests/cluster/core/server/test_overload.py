@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from cluster.core.server import Server
 from tests.cluster.core.raft.transport.memory_network import MemoryNetwork
 from tests.cluster.fake_node import FakeNode
-from tremula.client import Client, open_client
+from tremula.client import TrioClient, open_trio_client
 from tremula.errors import Overloaded
 
 RATE = 50  # operations per second
@@ -33,7 +33,7 @@ class SlowNode(FakeNode):
 
 
 @asynccontextmanager
-async def connected(count: int) -> AsyncIterator[tuple[SlowNode, Server, list[Client]]]:
+async def connected(count: int) -> AsyncIterator[tuple[SlowNode, Server, list[TrioClient]]]:
     node, network = SlowNode(), MemoryNetwork()
     server = Server(node)
     async with trio.open_nursery() as nursery:
@@ -42,7 +42,7 @@ async def connected(count: int) -> AsyncIterator[tuple[SlowNode, Server, list[Cl
         async with AsyncExitStack() as stack:
             clients = []
             for number in range(count):
-                opening = open_client([("a", 1)], network=network, random=Random(number))
+                opening = open_trio_client([("a", 1)], network=network, random=Random(number))
                 clients.append(await stack.enter_async_context(opening))
                 await clients[-1].get("warm")
                 next(iter(server.connections)).principal = "first"  # the others share one
@@ -52,12 +52,12 @@ async def connected(count: int) -> AsyncIterator[tuple[SlowNode, Server, list[Cl
         nursery.cancel_scope.cancel()
 
 
-def put_many(client: Client, count: int, results: list[object]) -> None:
+def put_many(client: TrioClient, count: int, results: list[object]) -> None:
     for _ in range(count):
         client.request_nowait("put", ["k", VALUE, None, None], results.append)
 
 
-async def flood(clients: list[Client], times: int, seconds: int, results: list[object]) -> None:
+async def flood(clients: list[TrioClient], times: int, seconds: int, results: list[object]) -> None:
     """Send a multiple of the capacity, without waiting for results."""
     for number in range(seconds * RATE):
         put_many(clients[number % len(clients)], times, results)

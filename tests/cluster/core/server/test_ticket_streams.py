@@ -14,7 +14,7 @@ from tests.cluster.client_cluster import QUICK, cluster_of
 from tests.cluster.core.machine.access.tickets import LATER_MS, ticket_of
 from tests.cluster.tokens import token_with
 from tests.harness.waiting import until
-from tremula.client import open_client
+from tremula.client import open_trio_client
 from tremula.errors import Forbidden, Unauthorized
 
 pytestmark = pytest.mark.idle_clock
@@ -26,7 +26,7 @@ async def test_a_shared_connection_has_no_rights() -> None:
         token = await token_with(cluster, "topics.read:>")
         ticket = (await ticket_of(cluster, Credentials(None, token), LATER_MS)).token
         options = replace(QUICK, token=ticket, shares_tickets=True, timeout_ms=1_000)
-        async with open_client(cluster.endpoints, options=options) as client:
+        async with open_trio_client(cluster.endpoints, options=options) as client:
             await client.request("ticket.check", [ticket])
             for name, args in (
                 ("whoami", []), ("events.kept", [1, "a.b"]), ("subscribe", ["a.b", 1, 1]),
@@ -44,7 +44,7 @@ async def test_a_shared_connection_has_no_rights() -> None:
                 lambda: any("ticket_streams_max" in each for each in cluster.servers[0].counts)
             )
         anonymous = replace(options, token=None)
-        async with open_client(cluster.endpoints, options=anonymous) as client:
+        async with open_trio_client(cluster.endpoints, options=anonymous) as client:
             with pytest.raises(Unauthorized):
                 await client.request("ping")
 
@@ -55,7 +55,7 @@ async def test_credits_count_before_the_stream_begins() -> None:
         token = await token_with(cluster, "topics.read:>")
         ticket = (await ticket_of(cluster, Credentials(None, token), LATER_MS)).token
         options = replace(QUICK, token=ticket, shares_tickets=True)
-        async with open_client(cluster.endpoints, options=options) as client:
+        async with open_trio_client(cluster.endpoints, options=options) as client:
             await client.request("ticket.check", [ticket])
             link, active = client.dispatcher.link, cluster.servers[0].ticket_streams.active
             assert link is not None
@@ -86,7 +86,7 @@ async def test_many_checks_share_a_turn(monkeypatch: pytest.MonkeyPatch) -> None
         monkeypatch.setattr(reads.ReadScheduler, "_serve", count)
         monkeypatch.setattr(reads, "TURN_S", inf)
         async with (
-            open_client(cluster.endpoints, options=options) as client,
+            open_trio_client(cluster.endpoints, options=options) as client,
             trio.open_nursery() as nursery,
         ):
             for _ in range(200):

@@ -7,7 +7,7 @@ import apsw
 from pubsub import log
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 
 def corrupt(file: Path, needle: bytes) -> None:
@@ -27,7 +27,7 @@ def malform_event(connection: apsw.Connection, revision: int) -> str:
     return f"the events from revision {batch.first_revision} are malformed"
 
 
-async def caught_up(cluster: RealCluster, client: Client, label: str) -> None:
+async def caught_up(cluster: RealCluster, client: TrioClient, label: str) -> None:
     """Wait until a node has applied everything that was written before."""
     revision = await client.put("mark", b"")
 

@@ -18,7 +18,7 @@ from tests.harness.load import open_load
 from tests.harness.membership import add_learner, promote, remove, until_not_a_member
 from tests.harness.processes import NAMES, RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import DiskFull, NoLeader, Overloaded, Timeout, Unreachable
 
 NEEDLE = b"N" * 300
@@ -336,7 +336,7 @@ async def warns_of_disk(cluster: RealCluster, name: str) -> bool:
     return any(each["check"] == "disk" and each["level"] != "ok" for each in findings)
 
 
-async def nothing_else_is_added(client: Client) -> None:
+async def nothing_else_is_added(client: TrioClient) -> None:
     """Every way to store a payload is refused, and useless requests do not fill the Raft log."""
     value = bytes(200_000)
     for name, args in (
@@ -355,7 +355,7 @@ async def nothing_else_is_added(client: Client) -> None:
             pass
 
 
-async def refused(client: Client) -> list[str]:
+async def refused(client: TrioClient) -> list[str]:
     """Write until a write is refused, and return the nodes that the error names."""
     for number in range(200):
         try:

@@ -24,7 +24,7 @@ from simulation.node.world import World
 from tests.cluster.core.storage.damage import malform_event
 from tests.simulation.mutants.mutant import Plant, edit
 from tests.simulation.scripted import Script, Scripted, leader, until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 pytestmark = pytest.mark.slow
 PAGE = b"\xa1" * (state.PAGE_BYTES - 16)
@@ -206,7 +206,7 @@ def run_with_short_logs(script: Script) -> None:
     run.run()
 
 
-async def leave_behind(world: World, name: str, client: Client) -> None:
+async def leave_behind(world: World, name: str, client: TrioClient) -> None:
     """Stop a node, and write until it needs a snapshot."""
     last_index = node_of(world, name).raft_log.last.index
     world.machines[name].crash()
@@ -240,7 +240,7 @@ def test_writes_do_not_wait_for_the_comparison_of_a_snapshot(lost: str | None) -
     run_with_short_logs(script)
 
 
-async def keep_writing(client: Client) -> None:
+async def keep_writing(client: TrioClient) -> None:
     while True:
         await client.put("unread", b"")
         await trio.sleep(0.15)

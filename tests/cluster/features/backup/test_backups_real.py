@@ -21,13 +21,13 @@ from tests.harness.calls import first_refusal
 from tests.harness.faults.small_disk import small_disk
 from tests.harness.processes import RealCluster, RealNode
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Malformed, Overloaded, Rejected
 
 pytestmark = pytest.mark.slow
 
 
-async def fill(client: Client) -> None:
+async def fill(client: TrioClient) -> None:
     """Store more than fits into the chunks that a node prepares ahead, and into a pipe."""
     for number in range(12):
         await client.put(f"large/{number}", random.Random(number).randbytes(500_000))
@@ -76,7 +76,7 @@ async def test_a_backup_under_load_is_a_state_that_existed(tmp_path: Path) -> No
     secret.write_text("open sesame\n")
     is_done = False
 
-    async def write(client: Client, rng: random.Random) -> None:
+    async def write(client: TrioClient, rng: random.Random) -> None:
         while not is_done:
             key, value = f"k/{rng.randrange(500)}", rng.randbytes(50)
             writes[await client.put(key, value)] = key, value

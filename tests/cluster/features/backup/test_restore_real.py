@@ -17,7 +17,7 @@ from tests.harness.ports import HOST, free_port_numbers
 from tests.harness.processes import RealCluster
 from tests.harness.servers.receiver import Receiver, running_receiver
 from tests.harness.waiting import TIMEOUT_S, until
-from tremula.client import Client, Group
+from tremula.client import Group, TrioClient
 from tremula.errors import HistoryChanged, Rejected
 
 JSON = "application/json"
@@ -73,20 +73,20 @@ def messages(receiver: Receiver) -> set[tuple[str, str]]:
     }
 
 
-async def each_group(client: Client, action: Callable[[Group], Awaitable[object]]) -> None:
+async def each_group(client: TrioClient, action: Callable[[Group], Awaitable[object]]) -> None:
     for name in ("hook.tell", "hook.forward"):
         await action(client.group(name))
 
 
-async def have_joined(client: Client) -> bool:
+async def have_joined(client: TrioClient) -> bool:
     return len(await client.groups()) == 2
 
 
-async def payloads(client: Client, pattern: str) -> list[bytes | None]:
+async def payloads(client: TrioClient, pattern: str) -> list[bytes | None]:
     return [each.payload for each in (await client.read_events(1, pattern=pattern)).events]
 
 
-async def try_to_send_by_hand(client: Client, url: str, revision: int) -> None:
+async def try_to_send_by_hand(client: TrioClient, url: str, revision: int) -> None:
     """A paused cluster refuses tests and challenges, and a resend waits."""
     with pytest.raises(Rejected, match="cluster_paused"):
         await client.request("webhook.test", ["tell"])

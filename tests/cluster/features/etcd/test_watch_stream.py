@@ -14,7 +14,7 @@ from cluster.features.etcd import watches
 from cluster.features.etcd.watch_stream import ServedWatches
 from tests.cluster.served_node import ERROR, Port, served
 from tests.harness.waiting import until
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 from tremula.client.api.events.etcd_watch import WINDOW_BYTES, Watch, WatchStream
 from tremula.errors import Compacted, Forbidden, LimitExceeded, TremulaError, Unauthorized
 
@@ -24,7 +24,7 @@ TOKEN = secrets.generate_token(bytes)
 class Watcher:
     """A stream of watches that records what it gets."""
 
-    def __init__(self, client: Client, *, reads: bool = True) -> None:
+    def __init__(self, client: TrioClient, *, reads: bool = True) -> None:
         self.responses: list[tuple[int, list[Any]]] = []  # watch id, changes
         self.progress: list[int] = []
         self.ended: dict[int | None, TremulaError] = {}
@@ -73,7 +73,7 @@ def commit(port: Port, *operations: list[Any]) -> list[Any]:
 
 
 @asynccontextmanager
-async def connected(*grants: str) -> AsyncIterator[tuple[Port, Client]]:
+async def connected(*grants: str) -> AsyncIterator[tuple[Port, TrioClient]]:
     """Serve a node with the key history on, and connect, with a token if there are grants."""
     async with served() as port:
         commit(port, ["etcd.declare", "a", "http://127.0.0.1:2379"])
@@ -81,7 +81,7 @@ async def connected(*grants: str) -> AsyncIterator[tuple[Port, Client]]:
             commit(port, ["access.create", "admin", "0" * 12, bytes(32), ["admin"], [], 0])
             commit(port, ["access.create", "t", *(secrets.parse_token(TOKEN) or ()), grants, [], 0])
         options = ClientOptions(token=TOKEN if grants else None)
-        async with open_client(f"127.0.0.1:{port.port}", options=options) as client:
+        async with open_trio_client(f"127.0.0.1:{port.port}", options=options) as client:
             yield port, client
 
 

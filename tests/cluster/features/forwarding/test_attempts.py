@@ -14,7 +14,7 @@ from tests.harness.entries import Driver
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tremula import HookContext, put
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.runtime.api.delivery import to_delivery
 
 TRACES = [f"00-{digit * 32}-{digit * 16}-01" for digit in "12"]
@@ -23,12 +23,12 @@ TRACES = [f"00-{digit * 32}-{digit * 16}-01" for digit in "12"]
 class Route:
     """A source and a target. It also gives the handler its client and its log."""
 
-    def __init__(self, source: Client, target: Client) -> None:
+    def __init__(self, source: TrioClient, target: TrioClient) -> None:
         self.source = source
         self.target = target
         self.logged: list[str] = []
 
-    def of_async(self, origin: object) -> Client:
+    def of_async(self, origin: object) -> TrioClient:
         return self.source
 
     of_sync = of_async
@@ -53,7 +53,7 @@ class Route:
     async def forward(
         self, first: int, count: int = 1, name: str = "east", keys: str | None = None
     ) -> None:
-        async def connect(settings: object) -> Client:
+        async def connect(settings: object) -> TrioClient:
             return self.target
 
         context = await self.context(first, count, name)

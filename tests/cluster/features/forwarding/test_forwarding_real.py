@@ -11,7 +11,7 @@ from cluster.core.access.operator_token import read_token
 from tests.cluster.features.backup.commands import back_up, restore
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client, ClientOptions, Entry, open_client
+from tremula.client import ClientOptions, Entry, TrioClient, open_trio_client
 
 EVENTS = 600
 HANDLER = """
@@ -46,7 +46,7 @@ async def test_two_clusters_have_each_event_once(tmp_path: Path) -> None:
         wanted = Counter({str(number): 1 for number in range(EVENTS)})
         for client in (in_east, in_west):
 
-            async def ask(client: Client = client) -> bool:
+            async def ask(client: TrioClient = client) -> bool:
                 return len(await payloads(client)) >= EVENTS
 
             await until(ask, "all events on both sides")
@@ -110,7 +110,7 @@ async def test_the_documented_grants_are_enough_for_forwarding(tmp_path: Path) -
             await client.publish("orders.created", "1")
             await client.put("shop/a", "1")
             seen = ClientOptions(token=read_token(target.nodes["a"].data_dir))
-            async with open_client([target.endpoint("a")], options=seen) as owner:
+            async with open_trio_client([target.endpoint("a")], options=seen) as owner:
 
                 async def arrived() -> bool:
                     page = await owner.read_events(1, pattern="shop.>")
@@ -223,7 +223,7 @@ async def test_failover_and_failback_between_sites(tmp_path: Path) -> None:
         assert entry.value == b"2"
 
 
-async def same(one: Client, other: Client, number: int) -> None:
+async def same(one: TrioClient, other: TrioClient, number: int) -> None:
     """Wait until both clusters have the same `number` keys under the prefix."""
 
     async def ask() -> bool:
@@ -235,7 +235,7 @@ async def same(one: Client, other: Client, number: int) -> None:
     await until(ask, f"both have the same {number} keys")
 
 
-async def entries(client: Client) -> AsyncIterator[Entry]:
+async def entries(client: TrioClient) -> AsyncIterator[Entry]:
     """Yield all entries under the prefix."""
     after, more = None, True
     while more:
@@ -246,7 +246,7 @@ async def entries(client: Client) -> AsyncIterator[Entry]:
         more = page.more
 
 
-async def payloads(client: Client) -> list[str]:
+async def payloads(client: TrioClient) -> list[str]:
     """Return the payloads of all orders, in log order."""
     found, after = [], 1
     while True:

@@ -9,7 +9,7 @@ from pubsub.jobs import lost_workers
 from pubsub.jobs.suspects import with_losses
 from tests.harness.entries import Driver
 from tremula import JobContext, Run, effects, job, workflow
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.limits.events import JOB_SILENCE_MS
 from tremula.testing import Cluster, SimulatedCluster
 from tremula.values.rejection import Rejection
@@ -263,7 +263,7 @@ def test_a_job_with_overlap_leaves_a_lost_node() -> None:
         started.append(trio.current_time())
         await trio.sleep(8)  # sleep: the job's work, in virtual time
 
-    async def holder(client: Client) -> str:
+    async def holder(client: TrioClient) -> str:
         group = await client.request("group.describe", [GROUP])
         return str(group["competing"]["leases"][0]["member"].partition("/")[0])
 

@@ -14,8 +14,8 @@ from cluster.features.jobs.node_worker import LocalRequests
 from hooks.attempts.job_submission import EVENT_TYPE
 from tests.harness.cli_node import running_node
 from tests.harness.waiting import TIMEOUT_S, until
-from tremula.client import open_client
-from tremula.client.api.jobs import JobHandle
+from tremula import TrioJobHandle
+from tremula.client import open_trio_client
 
 LONG = f"{TIMEOUT_S:.0f}s"  # a job may have to wait for a new handler process
 MODULE = """
@@ -119,7 +119,7 @@ def site(shared_site: Site) -> Site:
     return shared_site
 
 
-async def wait_until_finished(job: JobHandle) -> dict[str, Any]:
+async def wait_until_finished(job: TrioJobHandle) -> dict[str, Any]:
     """Wait for the job to finish, and return its details."""
 
     async def condition_holds() -> bool:
@@ -131,7 +131,7 @@ async def wait_until_finished(job: JobHandle) -> dict[str, Any]:
 
 async def test_a_function_returns_a_result_or_effects(site: Site) -> None:
     """A function returns a result or effects. Effects are visible once the job is completed."""
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         job = await client.submit("work", "double", 21)
         assert await job.wait(timeout=LONG) == {"twice": 42}
         assert (await job.info())["log"] == "doubling number=21\n"
@@ -145,7 +145,7 @@ async def test_a_function_returns_a_result_or_effects(site: Site) -> None:
 @pytest.mark.slow
 async def test_a_job_may_take_longer_than_a_short_lease(site: Site) -> None:
     """The node extends the lease, so the job runs only once."""
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         await client.queue("short").define(lease="4s")
         assert await (await client.submit("short", "patient")).wait(timeout=LONG) is None
         assert (site.folder / "starts").read_text() == "+"
@@ -154,7 +154,7 @@ async def test_a_job_may_take_longer_than_a_short_lease(site: Site) -> None:
 async def test_command_output_becomes_the_job_log(site: Site) -> None:
     """A command receives a job in the same way as an event, and its output becomes the job's
     log."""
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         job = await wait_until_finished(await client.submit("exports", "export", {"day": 1}))
         assert (job["state"], job["progress"], job["attempt"]) == ("completed", 60, 1)
         assert "half done\n" in job["log"]
@@ -165,7 +165,7 @@ async def test_command_output_becomes_the_job_log(site: Site) -> None:
 async def test_a_command_is_terminated_when_its_job_is_cancelled(site: Site) -> None:
     """The command gets SIGTERM, and its output appears in the log while it runs."""
     (site.folder / "endless").touch()
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         job = await client.submit("exports", "export")
 
         async def condition_holds() -> bool:
@@ -182,7 +182,7 @@ async def test_a_command_that_ignores_sigterm_is_killed_after_the_grace_period(s
     """Killing the command frees its slot for the next job."""
     for name in ("endless", "deaf"):
         (site.folder / name).touch()
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         job = await client.submit("exports", "export")
         await until((site.folder / "waits").exists)
         began = trio.current_time()
@@ -199,7 +199,7 @@ async def test_a_command_that_ignores_sigterm_is_killed_after_the_grace_period(s
 async def test_a_snooze_uses_no_attempt(site: Site) -> None:
     """A function raises Snooze, and a command exits with 75."""
     (site.folder / "busy").touch()
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         early = await client.submit("work", "early", max_attempts=1)
         command = await client.submit("exports", "export", max_attempts=1)
         assert await early.wait(timeout=LONG) == 1
@@ -210,7 +210,7 @@ async def test_a_snooze_uses_no_attempt(site: Site) -> None:
 
 async def test_a_function_reports_progress_and_sees_cancellation(site: Site) -> None:
     """The function sees the cancellation long before the grace period expires."""
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         job = await client.submit("work", "careful")
 
         async def condition_holds() -> bool:
@@ -226,7 +226,7 @@ async def test_a_function_reports_progress_and_sees_cancellation(site: Site) -> 
 
 async def test_a_blocked_function_is_killed_after_the_grace_period(site: Site) -> None:
     """The handler process is restarted and runs the next job."""
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         job = await client.submit("work", "endless")
         await until((site.folder / "endless").exists)
         began = trio.current_time()
@@ -239,7 +239,7 @@ async def test_a_blocked_function_is_killed_after_the_grace_period(site: Site) -
 @pytest.mark.slow
 async def test_the_timeout_of_a_job_ends_its_attempt(site: Site) -> None:
     """The job's timeout applies regardless of the handler's."""
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         job = await wait_until_finished(
             await client.submit("work", "endless", timeout="300ms", max_attempts=1)
         )
@@ -249,7 +249,7 @@ async def test_the_timeout_of_a_job_ends_its_attempt(site: Site) -> None:
 
 async def test_an_event_becomes_a_job_that_runs(site: Site) -> None:
     """The handler receives the event, and the job can be inspected afterwards."""
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         earlier = await client.queue("hooks").list(name="copy")
         await client.publish("orders.placed", b"paid", key="a")
         await until(lambda: client.get("copy/a"), "the job has run")
@@ -260,7 +260,7 @@ async def test_an_event_becomes_a_job_that_runs(site: Site) -> None:
 
 async def test_a_dead_letter_has_each_attempt_with_its_output(site: Site) -> None:
     """The output is what a function logs or a command prints."""
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         revision = await client.publish("bills.new", b"")
         for handler in ("bill", "print"):
             assert (await client.wait_handled(handler, revision)).state == "dead_letter"
@@ -279,7 +279,7 @@ async def test_a_dead_letter_has_each_attempt_with_its_output(site: Site) -> Non
 async def test_completions_are_counted_per_handler(site: Site) -> None:
     """Handlers that share a queue are counted separately, although the queue's counts cover them
     all."""
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
 
         async def counts() -> dict[str, int]:
             rows = {row["handler"]: row for row in await client.request("hooks.metrics", [None])}
@@ -318,7 +318,7 @@ async def test_an_outcome_does_not_overtake_a_log_report(autojump_clock: MockClo
 @pytest.mark.slow
 async def test_a_job_with_a_malformed_event_is_dead(site: Site) -> None:
     """A job with the event content type and an invalid payload does not crash the node."""
-    async with open_client(site.endpoint) as client:
+    async with open_trio_client(site.endpoint) as client:
         job = await client.submit("hooks", "copy", b"made up", content_type=EVENT_TYPE)
         assert (await wait_until_finished(job))["state"] == "dead"
         assert await (await client.submit("work", "double", 2)).wait(timeout=LONG) == {"twice": 4}

@@ -13,9 +13,9 @@ from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.harness.cli_node import run
 from tests.harness.waiting import TIMEOUT_S, until, until_sync
 from tremula import testing
-from tremula.client import Client, blocking
+from tremula.client import TrioClient, blocking
 from tremula.client import asyncio as in_asyncio
-from tremula.client.effects import put
+from tremula.effects import put
 from tremula.errors import LockLost, LockTimeout, Rejected, Vetoed
 
 
@@ -134,7 +134,7 @@ def test_a_waiter_outlasts_an_outage_that_fails_its_requests() -> None:
 async def test_an_observer_sees_each_leader_and_value() -> None:
     """Waiters and nested names do not concern it."""
 
-    async def campaign(client: Client) -> None:
+    async def campaign(client: TrioClient) -> None:
         await client.election("web").campaign("b").acquire()
 
     async with cluster_of(1) as cluster, client_of(cluster) as client:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.harness.waiting import until
-from tremula.client import open_client
+from tremula.client import open_trio_client
 
 YEAR_MS = 365 * 86_400_000
 
@@ -18,7 +18,7 @@ def _effects(payload: bytes) -> list[Any]:
 @pytest.mark.slow
 async def test_a_slot_outlasts_a_new_payload_and_a_pause(endpoint: str) -> None:
     """An interval and a single time wait for their jitter."""
-    async with open_client(endpoint) as client:
+    async with open_trio_client(endpoint) as client:
         timings: dict[str, Any] = {
             "interval": {"every_ms": 1_000, "jitter_ms": YEAR_MS},
             "once": {"at_ms": int(time.time() * 1000) + 3_000, "jitter_ms": YEAR_MS},

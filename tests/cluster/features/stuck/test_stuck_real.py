@@ -12,7 +12,7 @@ from tests.harness.cli_node import run_at
 from tests.harness.waiting import until
 from tests.tremula.workflows.workers import LONG, fails, working
 from tremula import Run, workflow
-from tremula.client import open_client
+from tremula.client import open_trio_client
 
 pytestmark = pytest.mark.slow
 
@@ -79,7 +79,7 @@ async def test_the_events_of_a_workflow_outlast_two_renames(endpoint: str) -> No
         await until(has_group)
         await client.publish("orders", b"", key="one")
         await until(lambda: started)
-    async with open_client(endpoint) as client:
+    async with open_trio_client(endpoint) as client:
         for former, name in (("one", "two"), ("two", "three")):
             await client.publish("orders", b"", key=name)
             await until(is_reported)

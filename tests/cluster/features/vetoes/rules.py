@@ -5,7 +5,7 @@ from typing import Any
 from hooks.configuration.vetoes import parse_veto
 from tests.cluster.client_cluster import Cluster
 from tests.cluster.tokens import apply
-from tremula.client import Client
+from tremula.client import TrioClient
 
 TOTALS = {"name": "totals", "keys": "orders/", "require": "json.total > 0", "reason": "no total"}
 GOOD, BAD = b'{"total": 1}', b'{"total": 0}'
@@ -18,6 +18,6 @@ async def rule(cluster: Cluster, **table: Any) -> None:
     assert await apply(cluster, "veto.define", declared.rule.as_map()) is True
 
 
-async def stored(client: Client, key: str) -> bytes | None:
+async def stored(client: TrioClient, key: str) -> bytes | None:
     entry = await client.get(key)
     return None if entry is None else entry.value

@@ -9,7 +9,7 @@ import trio
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.features.vetoes.rules import rule, stored
 from tests.harness.cli_node import running_node
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.blocking import open_client
 from tremula.effects import Effect, compare, delete, increment, put, txn
 from tremula.errors import Rejected, Vetoed
@@ -20,7 +20,7 @@ IN_STOCK = {"name": "stock", "keys": "stock", "require": "json >= 0", "reason": 
 MAYBE_REFILL = txn([compare("open", "exists", "=", True)], [put("stock", 100)])
 
 
-async def acknowledge(client: Client, mode: str, units: list[list[Effect]]) -> list[str]:
+async def acknowledge(client: TrioClient, mode: str, units: list[list[Effect]]) -> list[str]:
     """Complete one event with each list of effects, all at once, and return the error codes."""
     group = client.group("g")
     await group.create("work", start="earliest", mode=mode)

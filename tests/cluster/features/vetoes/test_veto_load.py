@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tests.harness.processes import RealCluster
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import put
 from tremula.errors import Malformed, Vetoed
 
@@ -54,7 +54,7 @@ async def test_costly_rules_stall_no_node(tmp_path: Path) -> None:
             await refuse_hostile_rules(client)
 
 
-async def refuse_hostile_rules(client: Client) -> None:
+async def refuse_hostile_rules(client: TrioClient) -> None:
     """Check that oversized or costly rule tables get an error that names the cause."""
     hostile: list[tuple[dict[str, object], str]] = [
         ({"require": "(" * 1_000_000}, "bytes; at most"),

@@ -14,7 +14,7 @@ from tests.harness.calls import run_cli
 from tests.harness.process_state import hosts_of
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import put
 from tremula.errors import Vetoed
 
@@ -80,14 +80,14 @@ async def is_stopped(pid: int) -> bool:
     return states_of(pid) == {"T"}
 
 
-async def refuses(client: Client, key: str, value: str) -> str:
+async def refuses(client: TrioClient, key: str, value: str) -> str:
     """Send a put that must be vetoed, and return the reason."""
     with pytest.raises(Vetoed) as refused:
         await client.put(key, value)
     return refused.value.reason
 
 
-async def verdict(client: Client, key: str, value: str) -> str:
+async def verdict(client: TrioClient, key: str, value: str) -> str:
     """Like `refuses`, but wait for a reason other than the default timeout."""
 
     async def reason_unless_timed_out() -> str | None:
@@ -97,7 +97,7 @@ async def verdict(client: Client, key: str, value: str) -> str:
     return await until(reason_unless_timed_out, "the rule answers")
 
 
-async def is_allowed(client: Client, key: str, value: str) -> bool:
+async def is_allowed(client: TrioClient, key: str, value: str) -> bool:
     """Send a put, and return whether no rule vetoed it."""
     try:
         return await client.put(key, value) > 0

@@ -8,7 +8,7 @@ from cluster.features.webhooks import admin
 from simulation.testing import Cluster, SimulatedCluster
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Malformed
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
@@ -45,7 +45,7 @@ def test_a_new_key_needs_all_nodes(
 def test_a_stored_webhook_can_retry_for_a_time() -> None:
     """Its policy has that key only while it is set, because earlier releases stored none."""
 
-    async def retries(client: Client) -> list[int | None]:
+    async def retries(client: TrioClient) -> list[int | None]:
         definition = (await client.hooks.info("ep_shop"))["definition"]
         return [definition["retry_for_ms"], definition["retry_count"]]
 

@@ -18,14 +18,14 @@ from tests.harness.servers.endpoints import for_each
 from tests.harness.servers.receiver import responding, running_receiver
 from tests.harness.waiting import until
 from tests.upgrades.releases import restart
-from tremula.client import Client, open_client
+from tremula.client import TrioClient, open_trio_client
 
 SETTINGS = OPENED + "[limits.hooks]\nwebhook_idle_ms = 200\n"
 COUNT = 9
 BUSY_COUNT = 400
 
 
-async def _members(client: Client) -> list[str]:
+async def _members(client: TrioClient) -> list[str]:
     group = await client.group("hook.ep_s").describe()
     return [each["member"] for each in group["members"]]
 
@@ -89,7 +89,7 @@ async def test_a_receivers_pause_outlasts_the_nodes_membership(
         running_receiver() as successor,
         running_node(tmp_path, SETTINGS) as endpoint,
     ):
-        async with open_client(endpoint) as client:
+        async with open_trio_client(endpoint) as client:
 
             async def has_failed() -> bool:
                 return bool(await client.request("webhook.deliveries", ["ep_s"]))
@@ -126,7 +126,7 @@ async def test_a_receivers_pause_does_not_pass_to_the_first_url(
         running_receiver(responding(429, Retry_After="3600")) as overloaded,
         running_node(tmp_path, OPENED) as endpoint,
     ):
-        async with open_client(endpoint) as client:
+        async with open_trio_client(endpoint) as client:
             sent: list[int] = []
 
             async def is_paused() -> bool:

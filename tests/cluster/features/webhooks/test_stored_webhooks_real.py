@@ -21,21 +21,21 @@ from tests.harness.servers.receiver import (
     running_receiver,
 )
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Malformed, Rejected
 
 pytestmark = pytest.mark.slow
 
 
 @asynccontextmanager
-async def one_node(folder: Path) -> AsyncIterator[Client]:
+async def one_node(folder: Path) -> AsyncIterator[TrioClient]:
     """Run a single-node cluster and yield a client."""
     cluster = RealCluster(folder, names=("a",), settings=OPENED)
     async with cluster, cluster.client() as client:
         yield client
 
 
-async def deliveries(client: Client, webhook: str, number: int) -> list[dict[str, Any]]:
+async def deliveries(client: TrioClient, webhook: str, number: int) -> list[dict[str, Any]]:
     """Wait until the webhook's history has `number` deliveries, and return it."""
 
     async def ask() -> list[dict[str, Any]] | None:

@@ -22,7 +22,7 @@ from tests.cluster.gateway.etcd.tls_port import (
 )
 from tests.harness.etcd.ports import HOST, JsonClient
 from tests.harness.processes import make_certificate
-from tremula.client import ClientOptions, open_client
+from tremula.client import ClientOptions, open_trio_client
 from tremula.errors import Unauthorized
 from tremula.net.identity import key_id_of
 from tremula.net.tls import client_context
@@ -100,7 +100,9 @@ async def test_certificates_and_tokens_get_their_own_grants(tmp_path: Path) -> N
         options = ClientOptions(for_others=True, caller_certificate=("tests", ""))
         tls = client_context(ca, *certificate(ca.parent, "impostor"))
         with pytest.raises(Unauthorized):
-            async with open_client([cluster.endpoint("a")], tls=tls, options=options) as impostor:
+            async with open_trio_client(
+                [cluster.endpoint("a")], tls=tls, options=options
+            ) as impostor:
                 await impostor.request("whoami")
 
 

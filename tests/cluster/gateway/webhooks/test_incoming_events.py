@@ -5,7 +5,7 @@ import trio
 
 from cluster.gateway.webhooks.incoming_events import Published, publish_once, remember_reply
 from tests.cluster.client_cluster import QUICK, client_of, cluster_of
-from tremula.client import Client, open_client
+from tremula.client import TrioClient, open_trio_client
 from tremula.effects import publish, put
 
 pytestmark = pytest.mark.idle_clock
@@ -20,13 +20,13 @@ async def test_duplicate_deliveries_at_two_nodes_are_one_event() -> None:
         one, other = cluster.endpoints
         revisions: list[int] = []
 
-        async def deliver(client: Client, path: str = "/hooks/shop") -> None:
+        async def deliver(client: TrioClient, path: str = "/hooks/shop") -> None:
             event = publish("orders", b"17")
             revisions.append((await publish_once(client, path, "17", event)).revision)
 
         async with (
-            open_client([one], options=QUICK) as first,
-            open_client([other], options=QUICK) as second,
+            open_trio_client([one], options=QUICK) as first,
+            open_trio_client([other], options=QUICK) as second,
         ):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(deliver, first)

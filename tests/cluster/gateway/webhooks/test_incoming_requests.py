@@ -24,7 +24,7 @@ from hooks.webhooks.incoming_bodies import FORM, FORM_FIELDS_MAX, JSON, form_as_
 from simulation.node.workloads.webhooks.webhook_senders import draw_secret, headers_of, line_of
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.harness.paths import ROOT
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import NoLeader
 from tremula.events.event import Event
 
@@ -38,7 +38,7 @@ PUSH = '{"ref": "refs/heads/main", "message": "a+b & 100% Jānis"}'
 class Sender:
     """Signs requests like a service, and passes them to a receiver."""
 
-    def __init__(self, client: Client, incoming: Incoming) -> None:
+    def __init__(self, client: TrioClient, incoming: Incoming) -> None:
         self.monotonic_s = 0.0
         self._client, self._kind = client, incoming.sender
         callers = SimpleNamespace(caller=lambda token: nullcontext(SimpleNamespace(client=client)))

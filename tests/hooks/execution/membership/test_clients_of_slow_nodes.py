@@ -10,12 +10,12 @@ from simulation.node.machine import CLIENT_PORT
 from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.execution.membership.slow_disks import a_follower, slow_down, write_for
 from tests.simulation.mutants.mutant import edit
-from tremula.client import Client, ClientOptions, open_trio_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 
 pytestmark = pytest.mark.slow
 
 
-def client_of(cluster: Cluster, *names: str) -> AbstractAsyncContextManager[Client]:
+def client_of(cluster: Cluster, *names: str) -> AbstractAsyncContextManager[TrioClient]:
     return open_trio_client(
         [(name, CLIENT_PORT) for name in names],
         network=cluster._run.site.links.at("client-200"),

@@ -15,7 +15,7 @@ from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.execution.membership.slow_disks import a_follower, node_of
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tremula import HookContext, hook
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Overloaded
 
 pytestmark = pytest.mark.slow
@@ -46,12 +46,12 @@ def slow_cpu(cluster: Cluster, node: str) -> None:
     node_of(cluster, node).on_applied.append(partial(cluster._machine(node).charge_time, 0.6))
 
 
-async def owners(client: Client, group: str = "hook.somewhere") -> set[str]:
+async def owners(client: TrioClient, group: str = "hook.somewhere") -> set[str]:
     described = await client.group(group).describe()
     return {str(each["owner"]).partition("/")[0] for each in described["partitions"]}
 
 
-async def publish_until(cluster: Cluster, client: Client, expected: set[str]) -> None:
+async def publish_until(cluster: Cluster, client: TrioClient, expected: set[str]) -> None:
     """Publish events until the partitions belong to these nodes."""
 
     async def has_moved() -> bool:
@@ -62,7 +62,7 @@ async def publish_until(cluster: Cluster, client: Client, expected: set[str]) ->
     await cluster.eventually(has_moved, within_s=15)
 
 
-def client_of_leader(cluster: Cluster) -> AbstractAsyncContextManager[Client]:
+def client_of_leader(cluster: Cluster) -> AbstractAsyncContextManager[TrioClient]:
     return cluster._run.open_client(100, Random(1), first=cluster.leader)
 
 

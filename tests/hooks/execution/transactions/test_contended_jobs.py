@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from tremula import HookContext, Run, current_step, job, start_workflow, submit, workflow
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.testing import Cluster, SimulatedCluster
 
 pytestmark = pytest.mark.slow
@@ -45,7 +45,7 @@ def test_each_needs_about_two_runs(kind: str, workers: int) -> None:
 
     functions: list[Any] = [add_job, add_run]
 
-    async def work(client: Client) -> None:
+    async def work(client: TrioClient) -> None:
         await client.work("q", functions, concurrency=8)
 
     async def scenario(cluster: Cluster) -> None:

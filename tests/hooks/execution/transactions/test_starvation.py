@@ -8,7 +8,7 @@ import trio
 
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tremula import HookContext, Run, current_step, hook, increment, job, put, submit, workflow
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import Effect
 from tremula.errors import Rejected
 from tremula.limits.keys import WRITE_DELAY_CONFLICTS, WRITE_DELAY_MS_MAX
@@ -17,7 +17,7 @@ from tremula.testing import Cluster, SimulatedCluster
 from tremula.values.read_sets import CHECK
 
 pytestmark = pytest.mark.slow
-Action = Callable[[Client], Awaitable[object]]
+Action = Callable[[TrioClient], Awaitable[object]]
 
 
 async def copy(store: Any) -> None:
@@ -157,7 +157,7 @@ def stale_reads(key: str, *missing: str, reserve_ms: int = 4_000) -> Effect:
     return Effect(CHECK, ([[key, b"stale"], *([each, None] for each in missing)], reserve_ms, []))
 
 
-async def lose(client: Client, check: Effect) -> None:
+async def lose(client: TrioClient, check: Effect) -> None:
     """Let a job conflict until its keys would delay writes."""
     await client.submit("q", "lose", b"")
     async with client.jobs("q") as jobs:

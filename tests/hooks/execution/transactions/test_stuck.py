@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tremula import HookContext, Run, current_step, hook, job, publish, workflow
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.testing import Cluster, SimulatedCluster
 
 pytestmark = pytest.mark.slow
@@ -68,7 +68,7 @@ async def busy_key(cluster: Cluster) -> AsyncIterator[None]:
         nursery.cancel_scope.cancel()
 
 
-async def warnings(client: Client) -> list[str]:
+async def warnings(client: TrioClient) -> list[str]:
     found = await client.request("doctor.node")
     return [each["detail"] for each in found if each["check"] == "transactions"]
 

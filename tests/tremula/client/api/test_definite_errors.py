@@ -21,14 +21,14 @@ from tremula import (
     put,
     submit,
 )
-from tremula.client import Client, ClientOptions
+from tremula.client import ClientOptions, TrioClient
 from tremula.errors import LeaderChanged
 from tremula.records.indexes import Index
 
 REFUSAL = Forbidden("ann", "that was just revoked")
 INDEX = Index("n", lambda record: record["n"])
 JOBS = [submit("q", "send")] * 1001
-CALLS: dict[str, Callable[[Client], Awaitable[object]]] = {
+CALLS: dict[str, Callable[[TrioClient], Awaitable[object]]] = {
     "submit_many": lambda client: client.submit_many(JOBS),
     "remove": lambda client: client.queue("q").remove(),
     "put": lambda client: client.collection("indexed", [INDEX]).put(2, {"n": 2}),
@@ -116,7 +116,7 @@ async def test_a_refusal_is_definite_only_before_the_first_write(name: str) -> N
 async def test_a_failed_wait_does_not_deny_the_request() -> None:
     """Its handler runs, although `reply.wait` alone has changed nothing."""
 
-    async def call(client: Client) -> None:
+    async def call(client: TrioClient) -> None:
         with pytest.raises(PartlyApplied) as raised:
             await client.emit_and_wait("prices", b"", timeout="1m")
         assert raised.value.done == (cluster.node.machine.revision,)

@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from tests.harness.waiting import until, until_sync
-from tremula.client import Client, ClientOptions, Endpoint, open_client
+from tremula.client import ClientOptions, Endpoint, TrioClient, open_trio_client
 from tremula.client.connection.connector import Affinity
 from tremula.client.connection.drivers.asyncio import AsyncioDriver
 from tremula.client.connection.drivers.blocking import BlockingDriver, complete
@@ -103,10 +103,12 @@ class _Bridge:
 @asynccontextmanager
 async def open_driven_client(
     driver: str, endpoints: list[Endpoint], options: ClientOptions, tls: SSLContext | None = None
-) -> AsyncIterator[Client]:
+) -> AsyncIterator[TrioClient]:
     """Open a client that can make requests through one of `DRIVERS`."""
     if driver == "trio":
-        async with open_client(endpoints, tls=tls, options=options, random=Random(1)) as client:
+        async with open_trio_client(
+            endpoints, tls=tls, options=options, random=Random(1)
+        ) as client:
             yield client
         return
     make_engine = partial(Engine, ConnectionSettings(endpoints, tls, options), Affinity(), None)
@@ -119,5 +121,5 @@ async def open_driven_client(
             bridge = _Bridge(paced)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(bridge.run)
-                yield Client(bridge, Random(1), nursery)
+                yield TrioClient(bridge, Random(1), nursery)
                 nursery.cancel_scope.cancel()

@@ -12,7 +12,7 @@ from cluster.core.server import Server
 from tests.cluster.client_cluster import expire_sessions
 from tests.cluster.core.raft.transport.memory_network import MemoryNetwork, MemorySession
 from tests.cluster.fake_node import FakeNode
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 from tremula.errors import NoLeader, NoMajority, Overloaded, Timeout
 from tremula.protocol import LOCAL
 
@@ -23,20 +23,20 @@ BACK_S = 2 * OPTIONS.backoff_s_max
 
 
 @asynccontextmanager
-async def client_and_node(*, warm: bool = True) -> AsyncIterator[tuple[Client, FakeNode]]:
+async def client_and_node(*, warm: bool = True) -> AsyncIterator[tuple[TrioClient, FakeNode]]:
     """Yield a client and its node. With `warm`, the client already has a session."""
     async with trio.open_nursery() as nursery:
         node, network = FakeNode(), MemoryNetwork()
         await nursery.start(Server(node).run, network, "a", 1)
         nursery.start_soon(node.run)
-        async with open_client([("a", 1)], network=network, random=Random(1)) as client:
+        async with open_trio_client([("a", 1)], network=network, random=Random(1)) as client:
             if warm:
                 await client.put("warm", b"")
             yield client, node
         nursery.cancel_scope.cancel()
 
 
-def put_many(client: Client, results: list[object], timeout_ms: int | None = None) -> None:
+def put_many(client: TrioClient, results: list[object], timeout_ms: int | None = None) -> None:
     """Start more puts than the window allows, and append their results to `results`."""
     for number in range(BUSY):
         args = [f"k{number}", b"", None, None]
@@ -162,7 +162,7 @@ async def test_a_slow_link_is_not_mistaken_for_a_silent_node(autojump_clock: Moc
         assert not session.closed
 
 
-async def read_locally(client: Client) -> None:
+async def read_locally(client: TrioClient) -> None:
     """Send local reads forever."""
     while True:
         await client.get("k", level=LOCAL)

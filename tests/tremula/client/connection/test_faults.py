@@ -25,7 +25,7 @@ from tests.cluster.fake_node import FakeNode
 from tests.harness.job_workers import open_relay
 from tests.harness.waiting import TIMEOUT_S, until
 from tests.tremula.client.connection.paced_drivers import DRIVERS, open_driven_client
-from tremula.client import Client, ClientOptions
+from tremula.client import ClientOptions, TrioClient
 from tremula.client.connection import dispatcher
 from tremula.client.connection.call import (
     REQUEST_TOO_OLD,
@@ -65,11 +65,11 @@ def driver(request: pytest.FixtureRequest) -> str:
 
 def client_of(
     driver: str, cluster: Cluster, options: ClientOptions = QUICK
-) -> AbstractAsyncContextManager[Client]:
+) -> AbstractAsyncContextManager[TrioClient]:
     return open_driven_client(driver, cluster.endpoints, options)
 
 
-def start_put(client: Client, timeout_ms: int) -> list[Any]:
+def start_put(client: TrioClient, timeout_ms: int) -> list[Any]:
     """Start a write, and return the list that will have its outcome."""
     outcomes: list[Any] = []
 
@@ -365,7 +365,7 @@ async def test_an_unreachable_cluster_is_a_definite_error(driver: str) -> None:
         assert isinstance(raised.value, DefiniteError)
 
 
-async def until_reads_fail(client: Client, error: type[Exception], text: str) -> None:
+async def until_reads_fail(client: TrioClient, error: type[Exception], text: str) -> None:
     """Wait for an error that comes from a handshake, which may outlast the first requests."""
 
     async def has_failed() -> bool:

@@ -7,7 +7,7 @@ import trio
 
 from tests.harness.cli_node import running_node
 from tests.harness.waiting import until
-from tremula.client import ClientOptions, open_client
+from tremula.client import ClientOptions, open_trio_client
 from tremula.errors import LeaseLost, Rejected
 from tremula.testing import Cluster, SimulatedCluster
 
@@ -102,11 +102,11 @@ def test_a_forbidden_lease_does_not_end_the_others(tmp_path: Path) -> None:
     """A token may not renew a lease that has a key outside its grants."""
 
     async def main(endpoint: str) -> None:
-        async with open_client(endpoint) as anonymous:
+        async with open_trio_client(endpoint) as anonymous:
             secret = (await anonymous.tokens.create("boss", roles=["admin"]))["token"]
-        async with open_client(endpoint, options=ClientOptions(token=secret)) as boss:
+        async with open_trio_client(endpoint, options=ClientOptions(token=secret)) as boss:
             secret = (await boss.tokens.create("app", grants=["leases.use"]))["token"]
-            async with open_client(endpoint, options=ClientOptions(token=secret)) as app:
+            async with open_trio_client(endpoint, options=ClientOptions(token=secret)) as app:
                 ids = [await app.leases.grant("1h") for _ in range(2)]
                 await boss.put("secret", "v", lease=ids[0])
                 forbidden, kept = app.lease("1h"), app.lease("1h")

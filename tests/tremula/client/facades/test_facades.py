@@ -13,7 +13,8 @@ import pytest
 
 import tremula
 from tests.harness.waiting import TIMEOUT_S
-from tremula.client import Client, blocking
+from tremula import TrioJob, TrioJobHandle
+from tremula.client import TrioClient, blocking
 from tremula.client import asyncio as in_asyncio
 from tremula.client.api.admin.erasure import Erasures
 from tremula.client.api.admin.hooks import Hooks
@@ -22,16 +23,15 @@ from tremula.client.api.admin.tokens import Tokens
 from tremula.client.api.admin.vetoes import Vetoes
 from tremula.client.api.groups.delivery import Delivery
 from tremula.client.api.groups.group import Group
-from tremula.client.api.jobs import JobHandle, Queue
+from tremula.client.api.jobs import Queue
 from tremula.client.api.jobs.consumer import Jobs
-from tremula.client.api.jobs.handle import Job
 from tremula.client.api.leases.requests import Leases
 from tremula.client.api.locks import Election, Lock
 from tremula.client.api.records.collection import Collection
 from tremula.client.connection.connector import Endpoint
 from tremula.client.connection.options import ClientOptions
-from tremula.client.effects import put
 from tremula.client.facades.locks import BlockingLock
+from tremula.effects import put
 from tremula.errors import REGISTRY, Closed, Fenced, Rejected, Unreachable
 
 NOT_OFFERED = {
@@ -47,8 +47,8 @@ NOT_OFFERED = {
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [
-        (blocking.BlockingClient, Client),
-        (in_asyncio.AsyncioClient, Client),
+        (blocking.BlockingClient, TrioClient),
+        (in_asyncio.AsyncioClient, TrioClient),
         (blocking.BlockingCollection, Collection),
         (in_asyncio.AsyncioCollection, Collection),
         (blocking.BlockingGroup, Group),
@@ -69,13 +69,13 @@ NOT_OFFERED = {
         (in_asyncio.AsyncioLeases, Leases),
         (blocking.BlockingVetoes, Vetoes),
         (in_asyncio.AsyncioVetoes, Vetoes),
-        (blocking.BlockingJobHandle, JobHandle),
-        (in_asyncio.AsyncioJobHandle, JobHandle),
+        (blocking.BlockingJobHandle, TrioJobHandle),
+        (in_asyncio.AsyncioJobHandle, TrioJobHandle),
         (blocking.BlockingQueue, Queue),
         (in_asyncio.AsyncioQueue, Queue),
         (in_asyncio.AsyncioJobs, Jobs),
-        (blocking.BlockingJob, Job),
-        (in_asyncio.AsyncioJob, Job),
+        (blocking.BlockingJob, TrioJob),
+        (in_asyncio.AsyncioJob, TrioJob),
     ],
 )
 def test_a_facade_has_every_method(ours: type, theirs: type) -> None:

@@ -13,7 +13,7 @@ from cluster.cli.dev.nodes import FIRST_PORT
 from cluster.core.config.models import ListenSection
 from tests.harness.waiting import TIMEOUT_S
 from tremula.client import asyncio as in_asyncio
-from tremula.client import open_client as open_trio_client
+from tremula.client import open_trio_client
 from tremula.client.blocking import open_client
 from tremula.client.connection import forks
 from tremula.client.connection.connector import LOCAL_ENDPOINTS, parse_endpoints

@@ -29,7 +29,7 @@ handler_id = "audit"
 """
 MODULE = """
 from pathlib import Path
-from hooks.registry import hook
+from tremula import hook
 
 with (Path(__file__).parent / "loaded").open("a") as file:
     file.write("once\\n")

@@ -11,7 +11,7 @@ from tests.cluster.core.node.hooks.node_settings import SETTINGS
 from tests.harness.leaders import status_of
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 FAULTY_HANDLERS = ("loops", "blocks", "kills")
 EVENTS = 600
@@ -64,7 +64,7 @@ def make_cluster(folder: Path, settings: str = SETTINGS) -> RealCluster:
     return RealCluster(folder, settings=settings, environment={"RUNS_FOLDER": str(folder)})
 
 
-async def publish_work(client: Client, events: int) -> list[Change]:
+async def publish_work(client: TrioClient, events: int) -> list[Change]:
     """Publish events for a few keys, and return them in order."""
     topics = [f"work.{number % 3}" for number in range(events)]
     keys = [f"key-{number % KEYS}" for number in range(events)]
@@ -74,7 +74,7 @@ async def publish_work(client: Client, events: int) -> list[Change]:
     return [Change(first + n, topics[n], keys[n]) for n in range(events)]
 
 
-async def make_busy(client: Client) -> list[Change]:
+async def make_busy(client: TrioClient) -> list[Change]:
     """Publish most events after some are completed, so that work is in flight on return."""
 
     async def ask() -> int:
@@ -85,7 +85,7 @@ async def make_busy(client: Client) -> list[Change]:
     return changes + await publish_work(client, EVENTS - len(changes))
 
 
-async def until_counters(client: Client, handler: str, **counters: int) -> None:
+async def until_counters(client: TrioClient, handler: str, **counters: int) -> None:
     """Wait until the handler's counters have these values. Fail if one exceeds its value."""
 
     async def ask() -> bool:
@@ -96,7 +96,7 @@ async def until_counters(client: Client, handler: str, **counters: int) -> None:
     await until(ask, f"{handler} has {counters}")
 
 
-async def members(client: Client, handler: str, count: int) -> None:
+async def members(client: TrioClient, handler: str, count: int) -> None:
     """Wait until `count` nodes share a handler's partitions."""
 
     async def ask() -> bool:
@@ -105,7 +105,7 @@ async def members(client: Client, handler: str, count: int) -> None:
     await until(ask, f"{count} members run {handler}")
 
 
-async def metrics(client: Client) -> dict[str, dict[str, Any]]:
+async def metrics(client: TrioClient) -> dict[str, dict[str, Any]]:
     return {row["handler"]: row for row in await client.request("hooks.metrics")}
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.cluster.core.node.hooks.node_settings import SETTINGS as HANDLERS
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client, Event
+from tremula.client import Event, TrioClient
 from tremula.errors import TremulaError
 
 SETTINGS = HANDLERS.replace("sample_handlers", "job_handlers")
@@ -46,7 +46,7 @@ async def test_each_event_is_exactly_one_job_though_leaders_die(tmp_path: Path) 
         assert len(jobs) == ROUNDS * EVENTS
 
 
-async def events(client: Client, topic: str) -> list[Event]:
+async def events(client: TrioClient, topic: str) -> list[Event]:
     """Return all events of a topic."""
     pages = [page.events async for page in client.every_event(pattern=topic)]
     return [event for page in pages for event in page]

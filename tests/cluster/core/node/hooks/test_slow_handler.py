@@ -18,7 +18,7 @@ from tests.harness.growing_files import complete_lines
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.system_events.ordering import in_order
-from tremula.client import Client
+from tremula.client import TrioClient
 
 SECONDS: Final = 8.0
 SLOWER_MAX: Final = 3  # generous, because other load affects the rate more than the handler does
@@ -31,7 +31,7 @@ CATCH_UP_TIMEOUT_S: Final = 120.0
 MODULE: Final = """
 import os
 import trio
-from hooks.registry import HookContext, hook
+from tremula import HookContext, hook
 
 @hook("slow.>", start="earliest", concurrency=1, loop="trio")
 async def slow(context: HookContext) -> None:
@@ -89,7 +89,7 @@ async def _measure(folder: Path, seconds: float) -> Measurements:
     )
 
 
-async def _write(client: Client, topic: str, seconds: float) -> dict[int, str]:
+async def _write(client: TrioClient, topic: str, seconds: float) -> dict[int, str]:
     """Publish for `seconds`, and return the key of each acknowledged event by revision."""
     published: dict[int, str] = {}
     numbers = count()
@@ -106,13 +106,13 @@ async def _write(client: Client, topic: str, seconds: float) -> dict[int, str]:
     return published
 
 
-async def _lag(client: Client) -> int:
+async def _lag(client: TrioClient) -> int:
     """Return the handler's lag, or -1 while its group has no members."""
     rows = [row for row in await client.hooks.metrics() if row["members"]]
     return int(rows[0]["lag"]) if rows else -1
 
 
-async def _until_lag(client: Client, lag: int) -> None:
+async def _until_lag(client: TrioClient, lag: int) -> None:
     async def check() -> bool:
         return await _lag(client) == lag
 

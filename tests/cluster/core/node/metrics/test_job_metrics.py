@@ -12,7 +12,7 @@ from tests.harness.entries import Driver
 from tests.harness.servers.receiver import responding, running_receiver
 from tests.harness.waiting import until_sync
 from tremula.client.blocking import open_client
-from tremula.client.effects import submit
+from tremula.effects import submit
 
 
 def test_the_age_of_a_job_excludes_its_delay() -> None:

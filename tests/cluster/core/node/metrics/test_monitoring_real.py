@@ -10,7 +10,7 @@ from tests.harness.processes import RealCluster
 from tests.harness.servers.prometheus import Prometheus, running_prometheus
 from tests.harness.servers.receiver import running_receiver
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 SETTINGS = """
 [hooks]
@@ -36,7 +36,7 @@ FAULTY_QUERIES = {
 """One query for each kind of fault, with the start of its report. Each shows the label `queue`."""
 
 
-async def prepare(client: Client, url: str) -> None:
+async def prepare(client: TrioClient, url: str) -> None:
     """Create a webhook, and the kinds of waiting work that alerts look for."""
 
     async def is_registered() -> bool:
@@ -52,14 +52,14 @@ async def prepare(client: Client, url: str) -> None:
         await (await jobs.take()).give_up("no such address")
 
 
-async def cause_activity(client: Client) -> None:
+async def cause_activity(client: TrioClient) -> None:
     """Use each feature once. A query that needs another kind of series needs a line here."""
     await client.put("orders/1", b"")
     await client.publish("orders.created", b"")
     await client.submit("mail", "send")
 
 
-async def until_all_have_data(client: Client, prometheus: Prometheus) -> None:
+async def until_all_have_data(client: TrioClient, prometheus: Prometheus) -> None:
     """Repeat the activity, because rates and quantiles need some between two scrapes."""
     problems: dict[Query, str] = dict.fromkeys(shipped_queries(), "not evaluated")
     assert {query.owner.split()[0] for query in problems} == {"rule", "variable", "panel"}

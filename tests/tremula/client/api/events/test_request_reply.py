@@ -5,10 +5,9 @@ import trio
 
 from tests.cluster.client_cluster import QUICK, Cluster, client_of, cluster_of
 from tests.harness.waiting import until
-from tremula.client import open_client
-from tremula.client.api.client import Client
+from tremula.client import TrioClient, open_trio_client
+from tremula.client.api.effects import publish
 from tremula.client.api.results import Reply
-from tremula.client.effects import publish
 from tremula.errors import Malformed, Rejected, Timeout
 
 pytestmark = pytest.mark.idle_clock
@@ -20,7 +19,7 @@ def waiting(cluster: Cluster) -> int:
     return count
 
 
-async def pass_time(cluster: Cluster, client: Client, by_ms: int) -> None:
+async def pass_time(cluster: Cluster, client: TrioClient, by_ms: int) -> None:
     """Advance the cluster's clock, as the leader's timer would."""
     cluster.node.clock_ms += by_ms
     await client.put("tick", b"")
@@ -31,8 +30,8 @@ async def test_the_first_reply_reaches_a_client_on_another_port() -> None:
     async with cluster_of(2) as cluster:
         ends = cluster.endpoints
         async with (
-            open_client(ends[:1], options=QUICK) as requester,
-            open_client(ends[1:], options=QUICK) as other,
+            open_trio_client(ends[:1], options=QUICK) as requester,
+            open_trio_client(ends[1:], options=QUICK) as other,
             trio.open_nursery() as nursery,
         ):
             accepted: list[bool] = []

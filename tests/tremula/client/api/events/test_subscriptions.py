@@ -12,7 +12,7 @@ from tests.cluster.client_cluster import (
     cluster_of,
 )
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Closed, Compacted, Malformed
 
 pytestmark = pytest.mark.idle_clock
@@ -71,7 +71,7 @@ async def test_a_bookmark_moves_the_position() -> None:
         assert events.next_nowait() is None
 
 
-async def _keep_newest(cluster: Cluster, client: Client, pattern: str) -> None:
+async def _keep_newest(cluster: Cluster, client: TrioClient, pattern: str) -> None:
     """Set a rule that keeps one event, and trim as the leader would."""
     await client.request("retention.set", [pattern, None, 1])
     cluster.node.submit(pack(0, 0, "retention.trim", [1_000]), lambda result: None)

@@ -10,9 +10,9 @@ from cluster.core.machine.operations import pack
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.served_node import parked_fetches
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
+from tremula.client.api.effects import publish, put
 from tremula.client.api.groups.consumer import Consumer
-from tremula.client.effects import publish, put
 from tremula.errors import Fenced, Malformed, Rejected
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
 
@@ -24,7 +24,7 @@ MODES = pytest.mark.parametrize("mode", ["partitioned", "competing"])
 @asynccontextmanager
 async def cluster_with_group(
     mode: str, events: int = 0, partitions: int = 4
-) -> AsyncIterator[tuple[Cluster, Client]]:
+) -> AsyncIterator[tuple[Cluster, TrioClient]]:
     """Yield a cluster with two ports and its client, with a group "g" that has `events` pending."""
     async with cluster_of(2) as cluster, client_of(cluster) as client:
         count = partitions if mode == "partitioned" else None
@@ -33,7 +33,7 @@ async def cluster_with_group(
         yield cluster, client
 
 
-async def publish_events(client: Client, first: int, count: int) -> None:
+async def publish_events(client: TrioClient, first: int, count: int) -> None:
     """Publish numbered events, spread over seven keys."""
     if count:
         numbers = range(first, first + count)
@@ -45,7 +45,7 @@ async def next_numbers(consumer: Consumer, count: int) -> list[int]:
     return [int((await anext(consumer)).event.data[0]) for _ in range(count)]
 
 
-async def completed(client: Client) -> int:
+async def completed(client: TrioClient) -> int:
     """Return the group's count of completed events."""
     return int((await client.group("g").describe())["completed"])
 
@@ -395,7 +395,7 @@ async def test_a_backlog_arrives_as_a_subscriber_gets_it(mode: str) -> None:
         assert await completed(client) == count - 1
 
 
-async def trim_to_ten_events(cluster: Cluster, client: Client) -> None:
+async def trim_to_ten_events(cluster: Cluster, client: TrioClient) -> None:
     await client.request("retention.set", ["t.>", None, 10])
     results: list[object] = []
     cluster.node.submit(pack(0, 0, "retention.trim", [100]), results.append)

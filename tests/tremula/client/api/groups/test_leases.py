@@ -9,15 +9,15 @@ from contextlib import asynccontextmanager
 import trio
 
 from tests.harness.waiting import TIMEOUT_S
-from tremula.client import Client, open_client
+from tremula.client import TrioClient, open_trio_client
 from tremula.client.connection.connector import Endpoint
 from tremula.testing import Cluster, SimulatedCluster
 
 
 @asynccontextmanager
-async def group_of(host_and_port: Endpoint, name: str, **options: int) -> AsyncIterator[Client]:
+async def group_of(host_and_port: Endpoint, name: str, **options: int) -> AsyncIterator[TrioClient]:
     """Yield a client after creating a competing group with one event."""
-    async with open_client([host_and_port]) as client:
+    async with open_trio_client([host_and_port]) as client:
         await client.group(name).create(f"{name}.>", mode="competing", **options)  # type: ignore[arg-type]
         await client.publish(f"{name}.a", b"")
         with trio.fail_after(TIMEOUT_S):

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from tests.cluster.client_cluster import client_of, cluster_of
-from tremula.client.effects import submit
+from tremula.effects import submit
 
 pytestmark = pytest.mark.idle_clock
 

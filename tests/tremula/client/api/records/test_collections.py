@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from tests.cluster.client_cluster import client_of, cluster_of
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.records import backfill, collection, optimistic
 from tremula.client.api.records.collection import Collection
 from tremula.errors import Malformed, Rejected
@@ -33,7 +33,7 @@ def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def _client() -> AsyncIterator[Client]:
+async def _client() -> AsyncIterator[TrioClient]:
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         yield client
 
@@ -42,7 +42,7 @@ async def _ids(users: Collection, index: str | None = None, **bounds: Any) -> li
     return [record.id[0] async for record in users.scan(index, **bounds)]
 
 
-async def _assert_consistent(client: Client) -> None:
+async def _assert_consistent(client: TrioClient) -> None:
     """Check that no index has a stale entry, and that a ready one lacks none."""
     stored = {entry.key: entry.value or b"" for entry in (await client.range(prefix="u#")).entries}
     expected: dict[str, set[tuple[str, bytes]]] = {"email": set(), "tags": set()}
@@ -253,7 +253,7 @@ async def test_indexes_stay_consistent_in_any_interleaving(
     """Before a commit, other writers, backfills and drops may run, or the program may crash."""
     random = Random(seed)
 
-    async def act(client: Client) -> None:
+    async def act(client: TrioClient) -> None:
         declared = random.choice([[EMAIL, TAGS]] * 4 + [[EMAIL], []])
         users, number = client.collection("u", declared), random.randrange(5)
         user = {"email": random.randrange(8), "tags": random.sample("abc", random.randrange(3))}
