@@ -13,7 +13,7 @@ def in_thread(context: HookContext) -> Effect:
     return _done(context)
 
 
-@hook("python.async", filter='event.key != "skip"', retry_count=3)
+@hook("python.async", filter='event.key != "skip"', max_attempts=4)
 async def in_loop(context: HookContext) -> Effect:
     if context.attempt == 1 and context.revision % 10 == 0:
         raise ValueError("an intended failure, which is retried")
@@ -25,7 +25,7 @@ async def as_job(context: HookContext) -> Effect:
     return _done(context)
 
 
-@hook("python.failing", retry_count=0)
+@hook("python.failing", max_attempts=1)
 async def failing(context: HookContext) -> Effect:
     if not context.delivery.redrives:
         raise ValueError("an intended failure, which becomes a dead letter")

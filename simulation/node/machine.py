@@ -402,9 +402,9 @@ class Machine:
             f'client = "{self.name}:{CLIENT_PORT}"\n'
             f'http = "{self.name}:{HTTP_PORT}"\n[tls]\ninsecure = true\n'
             f"[hooks]\n{''.join(settings)}"
-            f"[limits.hooks]\nmember_ttl_ms = {ttl_ms}\nkeepalive_ms = {ttl_ms // 4}\n"
-            f"lease_margin_ms = {max(ttl_ms // 10, 500)}\nwebhook_idle_ms = {ttl_ms // 40}\n"
-            "disabled_retention_ms = 300\n"
+            f"[limits.hooks]\nmember_ttl = '{ttl_ms}ms'\nkeepalive = '{ttl_ms // 4}ms'\n"
+            f"lease_margin = '{max(ttl_ms // 10, 500)}ms'\nwebhook_idle = '{ttl_ms // 40}ms'\n"
+            "disabled_retention = '300ms'\n"
             f"{self.handlers}{self._hooks or ''}"
         )
 

@@ -8,7 +8,7 @@ from tremula import JobFailed
 
 LONG = "90s"
 # On a busy machine, a hook that obeys its stop may need more than the default grace period.
-PATIENT = "[limits.hooks]\nhost_grace_ms = 10000\nlease_margin_ms = 10000\nmember_ttl_ms = 60000\n"
+PATIENT = "[limits.hooks]\nhost_grace = '10s'\nlease_margin = '10s'\nmember_ttl = '1m'\n"
 
 
 def failure_of(handle: Any) -> dict[str, Any]:

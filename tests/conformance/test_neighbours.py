@@ -136,9 +136,7 @@ def test_a_start_that_a_drain_ends_is_in_the_record(where: str, tmp_path: Path) 
     """A node drains in the same way for a reload."""
     program = f"import tremula, {APP} as app; tremula.open_client().work('shared', [app.waits])"
     command = [*SUPERVISED, APP, "--drain=0s"] if where == "supervised" else ["-c", program]
-    limits = (
-        "[limits.hooks]\ndrain_ms_max = 2000\nhandler_timeout_ms_max = 1000\nshell_grace_ms = 1"
-    )
+    limits = "[limits.hooks]\ndrain_max = '2s'\nhandler_timeout_max = '1s'\nshell_grace = '1ms'"
     settings = f'[hooks]\nmodules = ["{APP}"]\n{limits}' if where == "node" else ""
     with running_node(tmp_path, settings) as address, open_client(address) as client:
         job_id = client.submit("shared", "waits", {"folder": str(tmp_path)}).id

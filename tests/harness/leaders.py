@@ -9,8 +9,8 @@ from tests.harness.waiting import until
 from tremula.errors import TremulaError
 
 SLOW_ELECTIONS: Final = {
-    "TREMULA__RAFT__ELECTION_TIMEOUT_MIN_MS": "4000",
-    "TREMULA__RAFT__ELECTION_TIMEOUT_MAX_MS": "6000",
+    "TREMULA__RAFT__ELECTION_TIMEOUT_MIN": "4s",
+    "TREMULA__RAFT__ELECTION_TIMEOUT_MAX": "6s",
 }
 
 

@@ -15,7 +15,7 @@ from tremula.runtime.processes.process_tree import list_processes, read_variable
 
 SUPERVISED = ("-m", "tremula.worker")
 HOOKS_READY = "running hooks through"
-SHORT_LEASE = "[limits.hooks]\nmember_ttl_ms = 4000\nkeepalive_ms = 500\n"
+SHORT_LEASE = "[limits.hooks]\nmember_ttl = '4s'\nkeepalive = '500ms'\n"
 
 
 class WorkerProcess:

@@ -34,9 +34,9 @@ RECORDS = 1_500
 # Reassign a dead member's partitions sooner than by default, because the test waits for it.
 QUICK = """
 [limits.hooks]
-member_ttl_ms = 3000
-keepalive_ms = 500
-lease_margin_ms = 500
+member_ttl = "3s"
+keepalive = "500ms"
+lease_margin = "500ms"
 """
 
 

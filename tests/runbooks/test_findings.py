@@ -17,7 +17,7 @@ name = "ship"
 pattern = "orders.>"
 type = "shell"
 command = ["sh", "-c", "test -e /opt/up || { echo connection refused >&2; exit 1; }"]
-retry_count = 0
+max_attempts = 1
 start = "earliest"
 """
 

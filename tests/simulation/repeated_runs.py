@@ -15,7 +15,7 @@ from tremula import HookContext, Run, current_step, hook, workflow
 from tremula.testing import Cluster, SimulatedCluster
 
 
-@hook("sold", retry_count=0)
+@hook("sold", max_attempts=1)
 def count(context: HookContext, amount: int) -> None:
     context.store.put("total", (context.store.get("total", int) or 0) + 10 // amount)
 

@@ -25,8 +25,8 @@ from tremula.requests import REQUESTS, Kind
 OLDER_FORMAT = VERSION - 1
 HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": str(OLDER_FORMAT)}
 NEVER_LEADS = {
-    "TREMULA__RAFT__ELECTION_TIMEOUT_MIN_MS": "60000",
-    "TREMULA__RAFT__ELECTION_TIMEOUT_MAX_MS": "120000",
+    "TREMULA__RAFT__ELECTION_TIMEOUT_MIN": "1m",
+    "TREMULA__RAFT__ELECTION_TIMEOUT_MAX": "2m",
 }
 OLDER_VERSIONS = [
     pytest.param(version, marks=pytest.mark.full) for version in range(9, OLDER_FORMAT)
@@ -168,7 +168,7 @@ async def test_a_new_cluster_of_two_releases_agrees_without_a_hold(
     cluster.nodes["a"].environment = NEVER_LEADS
     cluster.nodes["b"].environment = previous_release(tmp_path / "release", version)
     # If b stepped down while a stalls, a would refuse to vote for a minute.
-    cluster.nodes["b"].settings = "[raft]\nelection_timeout_max_ms = 4000\n"
+    cluster.nodes["b"].settings = "[raft]\nelection_timeout_max = '4s'\n"
     async with cluster, cluster.client("a") as client:
         findings = str(await client.request("doctor.node"))
         assert f"b does not support entry version {VERSION}" in findings

@@ -120,7 +120,7 @@ def test_config_check_tries_the_certificate(tmp_path: Path) -> None:
 def test_config_check_lists_all_problems(tmp_path: Path) -> None:
     """It exits with 2. With --files it also checks referenced files."""
     file = tmp_path / "node.toml"
-    file.write_text('[node]\nname = "a"\ndata_dri = "d"\n[raft]\nheartbeat_ms = "x"\n')
+    file.write_text('[node]\nname = "a"\ndata_dri = "d"\n[raft]\nheartbeat = "x"\n')
     refused = run("config", "check", str(file))
     assert (refused.code, len(refused.out.splitlines())) == (2, 3)
     file.write_text(

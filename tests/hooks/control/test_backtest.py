@@ -125,7 +125,7 @@ async def test_a_dry_run_shows_effects_and_commits_none(clock: MockClock) -> Non
 
     async with running_fleet() as fleet:
         fleet.add_handler(
-            "h", notes, retry_count=0, pattern="hooks.kv.write_committed", start="latest"
+            "h", notes, max_attempts=1, pattern="hooks.kv.write_committed", start="latest"
         )
         fleet.cluster.put("good")
         fleet.cluster.put("bad")

@@ -13,16 +13,16 @@ from tremula.client import Client
 
 SETTINGS = """
 [limits.hooks]
-member_ttl_ms = 3000
-keepalive_ms = 500
-lease_margin_ms = 500
+member_ttl = "3s"
+keepalive = "500ms"
+lease_margin = "500ms"
 
 [[hooks.handlers]]
 name = "stuck"
 pattern = "slow.*"
 type = "shell"
 command = ["sleep", "25"]
-timeout_ms = 30000
+timeout = "30s"
 
 [[hooks.handlers]]
 name = "quick"

@@ -64,7 +64,7 @@ async def test_a_mismatch_names_the_false_clause(clock: MockClock) -> None:
         condition = 'event.key.startsWith("a/") && data.value_size_bytes > 3'
         fleet.add_handler("picky", returns_immediately, filter=condition)
         fleet.add_handler(
-            "broken", fails, filter='json.size > 3 && event.key == "a/1"', retry_count=0
+            "broken", fails, filter='json.size > 3 && event.key == "a/1"', max_attempts=1
         )
         fleet.add_handler("other", returns_immediately, pattern="orders.>")
         fleet.add_handler("all", returns_immediately)
@@ -106,8 +106,8 @@ async def test_an_unpublished_topic_is_reported(clock: MockClock) -> None:
 async def test_an_event_in_flight_has_a_stage_and_an_attempt(clock: MockClock) -> None:
     """An event is running, queued behind its key, or retrying, and finally a dead letter."""
     async with running_fleet(backoff_first_ms=1_000, backoff_ms_max=1_000) as fleet:
-        fleet.add_handler("stuck", never, timeout_ms=30_000)
-        fleet.add_handler("h", fails, retry_count=1)
+        fleet.add_handler("stuck", never, timeout="30s")
+        fleet.add_handler("h", fails, max_attempts=2)
         (a,) = await fleet.start("a")
         await settle(fleet)
         first, second = fleet.cluster.put("k"), fleet.cluster.put("k")
@@ -132,7 +132,7 @@ async def test_an_event_in_flight_has_a_stage_and_an_attempt(clock: MockClock) -
 async def test_a_skipped_event_is_not_reported_as_done(clock: MockClock) -> None:
     """The state has no record of the skip, but the published failure event does."""
     async with running_fleet() as fleet:
-        fleet.add_handler("h", fails, retry_count=0, on_failure="skip")
+        fleet.add_handler("h", fails, max_attempts=1, on_failure="skip")
         (a,) = await fleet.start("a")
         await settle(fleet)
         revision = fleet.cluster.put("k")
@@ -145,12 +145,12 @@ async def test_a_skipped_event_is_not_reported_as_done(clock: MockClock) -> None
 @pytest.mark.parametrize(
     ("keys", "reason"),
     [
-        ({"debounce_ms": 5_000}, "debounce:"),
-        ({"throttle_ms": 5_000}, "throttle:"),
-        ({"rate_limit": "1/h"}, "rate is used up"),
-        ({"rate_limit_per_key": "1/h"}, "rate_per_key"),
-        ({"batch_max": 10, "batch_wait_ms": 5_000}, "batch"),
-        ({"breaker_failures": 1, "retry_count": 0}, "breaker"),
+        ({"debounce": "5s"}, "debounce:"),
+        ({"throttle": "5s"}, "throttle:"),
+        ({"rate": "1/h"}, "rate is used up"),
+        ({"rate_per_key": "1/h"}, "rate_per_key"),
+        ({"batch_max": 10, "batch_wait": "5s"}, "batch"),
+        ({"breaker_failures": 1, "max_attempts": 1}, "breaker"),
         ({"concurrency": 1, "partitions": 1}, "concurrency"),
         ({"after": ["stuck"]}, 'handler "stuck" is not done'),
     ],
@@ -160,7 +160,7 @@ async def test_a_held_event_has_a_reason(
 ) -> None:
     """The reason names the setting that holds the event back."""
     async with running_fleet() as fleet:
-        fleet.add_handler("stuck", never, timeout_ms=30_000, pattern="hooks.kv.*", concurrency=64)
+        fleet.add_handler("stuck", never, timeout="30s", pattern="hooks.kv.*", concurrency=64)
         body = (
             never
             if "concurrency" in keys
@@ -168,7 +168,7 @@ async def test_a_held_event_has_a_reason(
             if "breaker_failures" in keys
             else returns_immediately
         )
-        fleet.add_handler("h", body, timeout_ms=30_000, **keys)
+        fleet.add_handler("h", body, timeout="30s", **keys)
         (a,) = await fleet.start("a")
         await settle(fleet)
         first = fleet.cluster.put("k")
@@ -186,7 +186,7 @@ async def test_every_node_names_a_pause(clock: MockClock) -> None:
     """The event's owner knows its breaker, and the other node has its report."""
     async with running_fleet() as fleet:
         fleet.cluster.version = PAUSES_SINCE
-        fleet.add_handler("h", fails, breaker_failures=1, breaker_open_ms=60_000)
+        fleet.add_handler("h", fails, breaker_failures=1, breaker_open="1m")
         nodes = await fleet.start("a", "b")
         await settle(fleet)
         revision = fleet.cluster.put("k")
@@ -200,7 +200,7 @@ async def test_every_node_names_a_pause(clock: MockClock) -> None:
 async def test_only_the_partition_owner_knows_the_stage(clock: MockClock) -> None:
     """Merging prefers the owner's row. The other node reports `elsewhere`."""
     async with running_fleet() as fleet:
-        fleet.add_handler("h", never, timeout_ms=30_000)
+        fleet.add_handler("h", never, timeout="30s")
         a, b = await fleet.start("a", "b")
         await settle(fleet)
         await until(lambda: fleet.cluster.describe_group("h").get("members", [1])[1:])
@@ -358,7 +358,7 @@ async def test_a_skip_applies_only_to_its_node(clock: MockClock) -> None:
             raise ValueError("not here")
 
     async with running_fleet() as fleet:
-        fleet.add_handler("h", fails_on_b, scope="node", retry_count=0, on_failure="skip")
+        fleet.add_handler("h", fails_on_b, scope="node", max_attempts=1, on_failure="skip")
         a, _ = await fleet.start("a", "b")
         await trio.sleep(2)
         revision = fleet.cluster.put("k")
@@ -377,9 +377,7 @@ async def test_every_event_of_a_batch_names_its_attempt(clock: MockClock) -> Non
         await release.wait()
 
     async with running_fleet() as fleet:
-        fleet.add_handler(
-            "h", waits, batch_max=3, batch_wait_ms=5_000, partitions=1, timeout_ms=30_000
-        )
+        fleet.add_handler("h", waits, batch_max=3, batch_wait="5s", partitions=1, timeout="30s")
         (a,) = await fleet.start("a")
         await settle(fleet)
         revisions = [fleet.cluster.put(key) for key in ("x", "y", "z")]
@@ -427,7 +425,7 @@ async def test_an_event_filtered_out_earlier_is_not_reported_as_run(
         assert "skipped it, is not remembered" in row["because"]
 
 
-@pytest.mark.parametrize("shaped", [{"debounce_ms": 1_000}, {"throttle_ms": 1_000}])
+@pytest.mark.parametrize("shaped", [{"debounce": "1s"}, {"throttle": "1s"}])
 async def test_a_coalesced_event_names_its_replacement(
     shaped: dict[str, Any], clock: MockClock
 ) -> None:
@@ -466,7 +464,7 @@ async def test_merging_prefers_the_node_with_history(clock: MockClock) -> None:
     """The row of the node that handled the event wins over one that knows only that it is
     finished."""
     async with running_fleet() as fleet:
-        fleet.add_handler("h", returns_immediately, debounce_ms=500)
+        fleet.add_handler("h", returns_immediately, debounce="500ms")
         a, b = await fleet.start("a", "b")
         await trio.sleep(3)
         older, newer = fleet.cluster.put("k"), fleet.cluster.put("k")

@@ -88,7 +88,7 @@ async def test_an_event_that_keeps_a_breaker_open_is_reported(clock: MockClock) 
             raise ValueError("bad event")
 
     async with running_fleet() as fleet:
-        fleet.add_handler("h", fails_first, breaker_failures=1, breaker_open_ms=100)
+        fleet.add_handler("h", fails_first, breaker_failures=1, breaker_open="100ms")
         (a,) = await fleet.start("a")
         await until(lambda: a.service.works[0].partitions)
         fleet.cluster.put("k")
@@ -133,7 +133,7 @@ async def test_any_node_reports_the_status_of_every_handler(clock: MockClock) ->
             raise ValueError("two")
 
     async with running_fleet() as fleet:
-        fleet.add_handler("h", fails_on_2, retry_count=1)
+        fleet.add_handler("h", fails_on_2, max_attempts=2)
         fleet.add_handler("off", returns_immediately, enabled=False)
         fleet.cluster.do("group.define", "hook.elsewhere", "orders.*", 16, "latest", 0)
         fleet.cluster.do("group.define", "not-a-hook", "orders.*", 16, "latest", 0)

@@ -43,8 +43,8 @@ async def wait_for_handler(
     ("keys", "end"),
     [
         ({}, "done"),
-        ({"retry_count": 0}, "dead_letter"),
-        ({"retry_count": 0, "on_failure": "skip"}, "skipped"),
+        ({"max_attempts": 1}, "dead_letter"),
+        ({"max_attempts": 1, "on_failure": "skip"}, "skipped"),
         ({"filter": 'event.key == "other"'}, "no_match"),
         ({"pattern": "orders.*"}, "no_match"),
     ],
@@ -54,7 +54,7 @@ async def test_wait_returns_the_handlers_outcome(
 ) -> None:
     """Every node reports the same outcome, both while the handler runs and afterwards."""
     async with running_fleet() as fleet:
-        fleet.add_handler("h", fails if "retry_count" in keys else takes_10_ms, **keys)
+        fleet.add_handler("h", fails if "max_attempts" in keys else takes_10_ms, **keys)
         a, b = await fleet.start("a", "b")
         await trio.sleep(2)
         outcomes: list[Any] = []
@@ -120,7 +120,7 @@ async def test_wait_for_a_node_scoped_handler_includes_every_node(clock: MockClo
             await release.wait()
 
     async with running_fleet() as fleet:
-        fleet.add_handler("h", waits, scope="node", timeout_ms=30_000)
+        fleet.add_handler("h", waits, scope="node", timeout="30s")
         a, _ = await fleet.start("a", "b")
         await trio.sleep(2)
         revision = fleet.cluster.put("k")
@@ -171,8 +171,8 @@ async def test_wait_for_a_replay_includes_every_affected_group(
 
     async with running_fleet() as fleet:
         fleet.add_handler(
-            "h", fails_on_replay_event, scope="node", pattern="hooks.>", retry_count=0,
-            on_failure=on_failure, timeout_ms=30_000,
+            "h", fails_on_replay_event, scope="node", pattern="hooks.>", max_attempts=1,
+            on_failure=on_failure, timeout="30s",
         )  # fmt: skip
         a, _ = await fleet.start("a", "b")
         await trio.sleep(2)
@@ -207,7 +207,7 @@ async def test_waiters_are_not_woken_by_unrelated_events(
 
     monkeypatch.setattr(waiting, "group_states", places)
     async with running_fleet() as fleet:
-        fleet.add_handler("h", waits, timeout_ms=30_000)
+        fleet.add_handler("h", waits, timeout="30s")
         (a,) = await fleet.start("a")
         await trio.sleep(2)
         waiters = Waiters(a.port)

@@ -44,19 +44,19 @@ CHANGES = {
     "priority": Change({}, {"priority": 1}),
     "after": Change({}, {"after": "partitions"}),
     "concurrency": Change({}, {"concurrency": 1}),
-    "rate_limit": Change({}, {"rate_limit": "500/s"}),
-    "rate_limit_per_key": Change({}, {"rate_limit_per_key": "500/s"}),
-    "debounce_ms": Change({}, {"debounce_ms": 10}),
-    "debounce_ms_max": Change({"debounce_ms": 10}, {"debounce_ms_max": 20}),
-    "throttle_ms": Change({}, {"throttle_ms": 10}),
+    "rate_limit": Change({}, {"rate": "500/s"}),
+    "rate_limit_per_key": Change({}, {"rate_per_key": "500/s"}),
+    "debounce_ms": Change({}, {"debounce": "10ms"}),
+    "debounce_ms_max": Change({"debounce": "10ms"}, {"debounce_max": "20ms"}),
+    "throttle_ms": Change({}, {"throttle": "10ms"}),
     "batch_max": Change({}, {"batch_max": 4}),
-    "batch_wait_ms": Change({"batch_max": 4}, {"batch_wait_ms": 10}),
-    "timeout_ms": Change({}, {"timeout_ms": 29_000}),
-    "retry_count": Change({}, {"retry_count": 0}),
-    "retry_for_ms": Change({}, {"retry_for_ms": 60_000}),
+    "batch_wait_ms": Change({"batch_max": 4}, {"batch_wait": "10ms"}),
+    "timeout_ms": Change({}, {"timeout": "29s"}),
+    "retry_count": Change({}, {"max_attempts": 1}),
+    "retry_for_ms": Change({}, {"retry_for": "1m"}),
     "on_failure": Change({}, {"on_failure": "block"}),
     "breaker_failures": Change({}, {"breaker_failures": 5}),
-    "breaker_open_ms": Change({"breaker_failures": 5}, {"breaker_open_ms": 100}),
+    "breaker_open_ms": Change({"breaker_failures": 5}, {"breaker_open": "100ms"}),
     "overlap": Change({}, {"overlap": True}),
     "max_hops": Change({}, {"max_hops": 40}),
     "report_executions": Change({}, {"report_executions": True}),
@@ -88,7 +88,7 @@ class Call(NamedTuple):
 def handlers(folder: str, place: str, is_new: bool, names: Iterable[str]) -> dict[str, object]:
     """Return the handlers of one version of the application."""
     return {
-        name: hook(**{"name": name, "timeout_ms": 30_000, **CHANGES[name].options(is_new)})(
+        name: hook(**{"name": name, "timeout": "30s", **CHANGES[name].options(is_new)})(
             _recorder(Path(folder), place, is_new, name)
         )
         for name in names

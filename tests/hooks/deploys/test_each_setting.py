@@ -24,7 +24,7 @@ from tremula.errors import Rejected
 PLACES = ("a", "b")
 KEYS = (STUCK_KEY, "k1", "k2", "k3")
 APPLICATION = "from tests.hooks.deploys import changes\nglobals().update(changes.handlers{!r})\n"
-LONG_LEASE = "[limits.hooks]\nmember_ttl_ms = 60000\n"  # a busy machine must not cause repeats
+LONG_LEASE = "[limits.hooks]\nmember_ttl = '1m'\n"  # a busy machine must not cause repeats
 NODE = """
 [node.labels]
 at = "{place}"
@@ -116,7 +116,7 @@ class Application:
                 sequences["all keys"].append(call.revision)
         for what, revisions in sequences.items():
             assert revisions == sorted(set(revisions)), f"{name}: {what}"
-        if not change.uses("debounce_ms", "throttle_ms"):
+        if not change.uses("debounce", "throttle"):
             handled = {(call.key, call.revision) for call in calls}
             assert handled >= set(self._published), name
 

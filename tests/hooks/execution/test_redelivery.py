@@ -28,7 +28,7 @@ async def test_a_redriven_event_runs_its_handler_again_and_no_other(clock: MockC
             raise ValueError("not now")
 
     async with running_fleet() as fleet:
-        fleet.add_handler("h", fails_once, retry_count=0, on_failure="dead_letter")
+        fleet.add_handler("h", fails_once, max_attempts=1, on_failure="dead_letter")
         fleet.add_handler("other", returns_immediately)
         await fleet.start("a", "b")
         fleet.cluster.put("k1")

@@ -144,10 +144,10 @@ async def test_changed_filter_applies_on_every_node(clock: MockClock) -> None:
 async def test_an_older_policy_does_not_come_back_with_a_reload(clock: MockClock) -> None:
     """A node whose file has a lower version keeps its own timeout and reports the difference."""
     async with running_fleet() as fleet:
-        fleet.add_handler("h", returns_immediately, version=2, timeout_ms=1_000)
+        fleet.add_handler("h", returns_immediately, version=2, timeout="1s")
         (a,) = await fleet.start("a")
         await until(lambda: a.service.works[0].partitions)
-        redefine(fleet, "h", version=1, timeout_ms=9_000)
+        redefine(fleet, "h", version=1, timeout="9s")
         await a.reload()
         assert a.service.works[0].definition.timeout_ms == 9_000
         assert registered(fleet, "h").version == 2

@@ -62,7 +62,7 @@ async def mirroring(version: int = failed_changes.SINCE, **keys: object) -> Asyn
     async with running_fleet() as fleet:
         fleet.cluster.version = version
         mirror = Mirror(fleet)
-        fleet.add_handler("h", mirror.handle, retry_count=0, on_failure="dead_letter", **keys)
+        fleet.add_handler("h", mirror.handle, max_attempts=1, on_failure="dead_letter", **keys)
         await fleet.start("a")
         yield mirror
 
@@ -120,7 +120,7 @@ async def test_unhandled_changes_supersede_nothing(clock: MockClock) -> None:
         assert mirror.copied == [b"other", b"old"]
 
 
-@pytest.mark.parametrize("keys", [{}, {"debounce_ms": 500}, {"batch_max": 4}], ids=str)
+@pytest.mark.parametrize("keys", [{}, {"debounce": "500ms"}, {"batch_max": 4}], ids=str)
 async def test_a_redrive_does_not_follow_a_waiting_change(
     clock: MockClock, keys: dict[str, Any]
 ) -> None:

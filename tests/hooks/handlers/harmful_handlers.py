@@ -27,7 +27,7 @@ GIANT_BYTES = 100 * 1024 * 1024
 
 def once(topic: str, timeout_ms: int = LONG_TIMEOUT_MS) -> Callable[[F], F]:
     """Declare a handler without retries."""
-    return hook(topic, start="earliest", timeout_ms=timeout_ms, retry_count=0)
+    return hook(topic, start="earliest", timeout=f"{timeout_ms}ms", max_attempts=1)
 
 
 @hook("harm.good", start="earliest", loop="trio")
@@ -51,7 +51,7 @@ def writes_sync(context: HookContext) -> None:
     context.client.put(f"client-sync/{context.key}", b"sync")
 
 
-@hook("harm.feeds", start="earliest", retry_count=0)
+@hook("harm.feeds", start="earliest", max_attempts=1)
 async def feeds_itself(context: HookContext) -> None:
     """Publish the handler's own topic through the client."""
     await context.client.publish("harm.feeds", b"", key=context.key)

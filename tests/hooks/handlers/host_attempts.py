@@ -57,7 +57,7 @@ async def running(
 async def run(
     host: PythonRunner, name: str, value: str = "0", timeout_ms: int = LONG_MS
 ) -> Outcome:
-    handler = definition(name=name, timeout_ms=timeout_ms)
+    handler = definition(name=name, timeout=f"{timeout_ms}ms")
     return await run_attempt(host, attempt(handler, write_event(value=value.encode())))
 
 

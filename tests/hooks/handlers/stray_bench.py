@@ -30,11 +30,11 @@ async def main(folder: Path, *before: str) -> None:
     runner = ShellRunner(dict(os.environ), log, spawn=strays.spawn)
     pid_file, resume = folder / "daemon", folder / "go-on"
     slow = definition(
-        name="slow", type="shell", shell=True, timeout_ms=30_000,
+        name="slow", type="shell", shell=True, timeout="30s",
         command=f"echo > {folder}/began; while [ ! -e {resume} ]; do sleep 0.05; done",
     )  # fmt: skip
     command = [*before, sys.executable, str(DAEMON), str(pid_file)]
-    quick = definition(name="quick", type="shell", command=command, timeout_ms=30_000)
+    quick = definition(name="quick", type="shell", command=command, timeout="30s")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(strays.run)
         async with trio.open_nursery() as commands:

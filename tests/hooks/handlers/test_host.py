@@ -306,7 +306,7 @@ async def test_unserializable_options_do_not_affect_other_handlers(tmp_path: Pat
     file = tmp_path / "odd.py"
     file.write_text(
         "from tremula import hook\n"
-        "@hook('x', priority=object(), retry_count=2**70, timeout_ms=5)\ndef odd(context): ...\n"
+        "@hook('x', priority=object(), max_attempts=2**70, batch_max=1)\ndef odd(context): ...\n"
         "@hook(5, name=[])\ndef odder(context): ...\n"
         "@hook('x')\ndef good(context): ...\n"
     )
@@ -315,7 +315,7 @@ async def test_unserializable_options_do_not_affect_other_handlers(tmp_path: Pat
         async with trio.open_nursery() as nursery:
             await nursery.start(host.run)
             assert [(f.handler_id, f.pattern, f.options) for f in host.code.functions] == [
-                ("odd", "x", {"priority": None, "retry_count": None, "timeout_ms": 5}),
+                ("odd", "x", {"priority": None, "max_attempts": None, "batch_max": 1}),
                 ("odder", None, {"name": (), "pattern": 5}),
                 ("good", "x", {}),
             ]

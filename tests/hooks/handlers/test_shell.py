@@ -26,7 +26,7 @@ LIMITS = HookLimits(shell_grace_ms=200)
 async def run(
     command: str | list[str], event: Event | None = None, log: ListLog | None = None, **keys: object
 ) -> Outcome:
-    handler = definition(type="shell", command=command, timeout_ms=30_000, **keys)
+    handler = definition(type="shell", command=command, timeout="30s", **keys)
     runner = ShellRunner({"PASSED": "yes", "HELD": "no"}, log or ListLog(), limits=LIMITS)
     with trio.fail_after(TIMEOUT_S):
         return await runner.execute(attempt(handler, event, number=2))
@@ -42,7 +42,7 @@ async def overrun(script: str, folder: Path, grace_ms: int = 10_000) -> Outcome:
         return process
 
     handler = definition(
-        type="shell", shell=True, command=script, working_dir=str(folder), timeout_ms=1000
+        type="shell", shell=True, command=script, working_dir=str(folder), timeout="1s"
     )
     runner = ShellRunner({}, ListLog(), limits=HookLimits(shell_grace_ms=grace_ms), spawn=spawn)
     return await runner.execute(attempt(handler))
@@ -185,7 +185,7 @@ async def test_a_batch_is_a_line_for_each_event() -> None:
         'assert os.environ["TREMULA_HOOK_REVISION"] == "6"'
     )
     handler = definition(
-        type="shell", command=["python3", "-c", check], batch_max=10, timeout_ms=30_000
+        type="shell", command=["python3", "-c", check], batch_max=10, timeout="30s"
     )
     made = attempt(handler, deliveries=tuple(to_delivery(write_event(n)) for n in (3, 4, 6)))
     assert await ShellRunner({}, ListLog(), limits=LIMITS).execute(made) == Succeeded()

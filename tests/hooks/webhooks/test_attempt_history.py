@@ -85,7 +85,7 @@ async def test_a_partition_is_handed_over_after_all_its_rows(
     """The rows of failed attempts need several checkpoints, and no finished event waits."""
     failure = Failed("planned", exchange=LARGE_RESPONSE)
     receiver = ScriptedReceiver([(0, failure)] * 200)
-    async with serving(port, receiver, partitions=2, retry_pauses=["1h"], breaker_failures=0):
+    async with serving(port, receiver, partitions=2, backoff=["1h"], breaker_failures=0):
         for number in range(200):
             port.cluster.do("publish", "orders.new", str(number), b"")
         await until(lambda: not receiver.script)

@@ -369,7 +369,7 @@ async def test_fixable_file_errors_are_retried(
         ({"headers": {"Webhook-Id": "a"}}, "set by the node"),
         ({"headers": {"X-A": "a\r\nX-B: b"}}, "printable ASCII"),
         ({"headers": {"X A": "a"}}, "not a valid header name"),
-        ({"retry_pauses": "5s"}, "an array of durations"),
+        ({"backoff": [5]}, "an array of durations"),
         ({"final_statuses": [200]}, "from 300 to 599"),
         ({"command": "true"}, 'requires type = "shell"'),
     ],

@@ -23,7 +23,7 @@ name = "tell"
 type = "webhook"
 pattern = "bills.*"
 url = "{url}"
-retry_pauses = ["100ms"]
+backoff = ["100ms"]
 """
 
 

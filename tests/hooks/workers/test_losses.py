@@ -13,7 +13,7 @@ from tremula.runtime.runner.protocol import AttemptRequest
 
 pytestmark = pytest.mark.slow
 
-ONCE = PACK | {"retry_count": 0, "start": "earliest"}
+ONCE = PACK | {"max_attempts": 1, "start": "earliest"}
 
 
 async def lose_worker(teams: Teams, token: str, hook: Any = ONCE, *, drains: bool = False) -> int:

@@ -16,7 +16,7 @@ from tremula.runtime.runner.protocol import AttemptRequest
 SECRET = "S3CR3T"
 
 
-@hook("vault.>", name="shop.on_nodes", retry_count=0)
+@hook("vault.>", name="shop.on_nodes", max_attempts=1)
 async def on_nodes(context: HookContext) -> None:
     raise ValueError(SECRET)
 

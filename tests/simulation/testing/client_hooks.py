@@ -10,7 +10,7 @@ async def reserve(context: HookContext) -> None:
     await context.client.put(f"reserved/{context.key}", b"yes")
 
 
-@hook("orders.placed", start="earliest", retry_count=0)
+@hook("orders.placed", start="earliest", max_attempts=1)
 def cannot_wait(context: HookContext) -> None:
     """Sync, so that it has no client here."""
     context.client.put("never", b"")

@@ -22,6 +22,6 @@ def deliver_parcel(context: HookContext) -> None:
     deliver(context.key or "", len(seen))
 
 
-@hook("parcels.announced", start="earliest", retry_count=1)
+@hook("parcels.announced", start="earliest", max_attempts=2)
 async def announce(context: HookContext) -> None:
     await call(context.key or "")

@@ -81,7 +81,7 @@ def test_timers_of_all_kinds_fire_in_order() -> None:
     @hook("due.*")
     def due(context: HookContext) -> None: ...
 
-    @hook("bounce", debounce="5h", retry_count=8)
+    @hook("bounce", debounce="5h", max_attempts=9)
     def flaky_hook(context: HookContext) -> None:
         raise ValueError
 

@@ -80,7 +80,7 @@ def check_that_a_test_may_share_its_connection() -> None:
     shared = connections["default"]
     shared.inc_thread_sharing()
 
-    @hook("shared", retry_count=0)
+    @hook("shared", max_attempts=1)
     def borrows(context: HookContext) -> None:
         connections["default"] = shared
         receivers.query("SELECT 1")

@@ -199,7 +199,7 @@ def first(context): ...
 def second(job): return job.attempt
 """
     (folder / "database").touch()
-    config = "[limits.hooks]\nhost_restart_ms_max = 200"
+    config = "[limits.hooks]\nhost_restart_max = '200ms'"
     with on_node(folder, source, config) as cluster:
         hooks = cluster.client.hooks
         (folder / "database").unlink()

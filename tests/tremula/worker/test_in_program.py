@@ -31,7 +31,7 @@ from tremula.runtime.calls.failures import failure_of
 from tremula.testing import LocalCluster
 
 LONG = "90s"
-SHORT_LEASE = "[limits.hooks]\nmember_ttl_ms = 4000\nkeepalive_ms = 500\n"
+SHORT_LEASE = "[limits.hooks]\nmember_ttl = '4s'\nkeepalive = '500ms'\n"
 
 
 @pytest.fixture

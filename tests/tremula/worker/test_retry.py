@@ -38,7 +38,7 @@ def test_the_celery_guide_charges_once(tmp_path: Path) -> None:
         assert (charges, handle.info()["attempt"]) == ([7], 3)
 
 
-@hook("orders.placed", retry_count=1)
+@hook("orders.placed", max_attempts=2)
 def busy(context: HookContext) -> None:
     raise Retry("1h")
 

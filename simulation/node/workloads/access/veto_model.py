@@ -163,7 +163,7 @@ FILE_RULES: Final = {
         },
         _flawed(),
     ),
-    "ask": ModelVetoRule({"keys": ASK_KEY, "ask": ASK_TOPIC, "timeout_ms": 600}, _flawed("asked")),
+    "ask": ModelVetoRule({"keys": ASK_KEY, "ask": ASK_TOPIC, "timeout": "600ms"}, _flawed("asked")),
 }
 VERSIONED: Final = "versioned"
 """A rule that covers no write. Its `version` differs between the nodes' files."""
@@ -213,7 +213,7 @@ async def veto_responder(context: HookContext) -> Effect:
     return effects.respond(context.event, "ask" if flaw == "asked" else "")
 
 
-@hook(TRIGGER, start="earliest", on_failure="block", partitions=1, timeout_ms=2_000)
+@hook(TRIGGER, start="earliest", on_failure="block", partitions=1, timeout="2s")
 async def veto_handler(context: AsyncHookContext) -> Effect:
     """Make forbidden writes, through the handler's client and as an effect."""
     await context.client.put("veto/handler", Write("put", "", flaw="many").value)

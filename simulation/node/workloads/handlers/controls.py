@@ -47,7 +47,7 @@ class Controls(ClientsWorkload):
         self._skipped: list[int] = []
 
     def register(self, machine: Machine, registry: Registry) -> None:
-        @hook(TOPIC, name=NAME, start="earliest", retry_count=10)
+        @hook(TOPIC, name=NAME, start="earliest", max_attempts=11)
         async def handler(context: HookContext) -> list[Effect]:
             await work(self.random, DURATION_S, fails=0.05)
             done = effects.publish(EFFECT_TOPIC, str(context.revision))

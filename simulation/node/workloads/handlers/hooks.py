@@ -58,8 +58,8 @@ class Handlers(Workload):
             WRITES,
             name=NAME,
             start="earliest",
-            retry_count=10,
-            timeout_ms=2000,
+            max_attempts=11,
+            timeout="2s",
             report_executions=True,
         )
         async def handler(context: HookContext) -> list[Effect]:

@@ -27,6 +27,7 @@ from simulation.node.workloads.handlers.policy_checks import (
     TOPIC,
     HandlerCheck,
     ObservedAttempt,
+    seconds_of,
 )
 from simulation.node.workloads.handlers.policy_timing import ProbeCheck
 from simulation.node.workloads.health import Health, wait_until
@@ -40,25 +41,25 @@ from tremula.runtime.loading.registry import Registry
 
 NUMBER: Final = 1_500  # each client number identifies a simulated host
 POLICIES: Final[dict[str, dict[str, Any]]] = {
-    "debounced": {"debounce_ms": 300, "debounce_ms_max": 900},
-    "throttled": {"throttle_ms": 400},
-    "batched": {"batch_max": 3, "batch_wait_ms": 200},
-    "strict": {"retry_count": 2, "timeout_ms": 300, "concurrency": 2},
+    "debounced": {"debounce": "300ms", "debounce_max": "900ms"},
+    "throttled": {"throttle": "400ms"},
+    "batched": {"batch_max": 3, "batch_wait": "200ms"},
+    "strict": {"max_attempts": 3, "timeout": "300ms", "concurrency": 2},
     "skipping": {
-        "retry_count": 1, "on_failure": "skip", "after": "strict", "filter": "json.number > 1",
-        "rate_limit_per_key": "3/s",
+        "max_attempts": 2, "on_failure": "skip", "after": "strict", "filter": "json.number > 1",
+        "rate_per_key": "3/s",
     },
     "blocking": {
-        "retry_count": 0, "on_failure": "block", "scope": "selector", "selector": SELECTOR,
+        "max_attempts": 1, "on_failure": "block", "scope": "selector", "selector": SELECTOR,
     },
-    "limited": {"rate_limit": "4/s"},
+    "limited": {"rate": "4/s"},
     "casual": {"priority": 900, "scope": "leader", "filter": "json.number > 8"},
     "urgent": {"priority": 1, "scope": "leader", "filter": "json.number > 8"},
 }  # fmt: skip
-COMMON: Final = {"start": "earliest", "partitions": PARTITIONS, "retry_count": 10}
+COMMON: Final = {"start": "earliest", "partitions": PARTITIONS, "max_attempts": 11}
 PLANS: Final = ("succeed", "succeed", "succeed", "fail once", "fail", "give up", "hang")
 PROBE_PLANS: Final = ("fail", *["succeed"] * 6)
-PROBE_EVERY_S: Final = 0.2  # within `debounce_ms`, so that `debounce_ms_max` ends the wait
+PROBE_EVERY_S: Final = 0.2  # within `debounce`, so that `debounce_max` ends the wait
 PROBE_NUMBER: Final = 9  # only the probe's events pass the filters of the last two handlers
 
 
@@ -118,11 +119,11 @@ class Policies(ClientsWorkload):
         """Follow the plans of the events. Only handlers with few retries fail more than once."""
         await trio.sleep(self.random.random() * 0.06)
         plans = {json.loads(event.payload)["plan"] for event in context.events}
-        if plans == {"hang"} and "timeout_ms" in policy:
-            await trio.sleep(policy["timeout_ms"] / 1000)
+        if plans == {"hang"} and "timeout" in policy:
+            await trio.sleep(seconds_of(policy, "timeout"))
             await trio.sleep(0.05)
             return "outlasted its timeout"
-        if "retry_count" in policy and context.attempt <= policy["retry_count"] + 2:
+        if "max_attempts" in policy and context.attempt <= policy["max_attempts"] + 1:
             if "give up" in plans:
                 return "gave up"
             if "fail" in plans:

@@ -26,6 +26,7 @@ from tremula.client.api.admin.hooks import Handled
 from tremula.events.event import Event, FailedData
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.context import HookContext
+from tremula.values.units import parse_duration
 
 TOPIC: Final = "shaped.event"
 PARTITIONS: Final = 2
@@ -54,6 +55,11 @@ class ObservedAttempt:
 
     def __str__(self) -> str:
         return f"attempt {self.context.attempt} at {self.revisions} ({self.began_s:.3f} s)"
+
+
+def seconds_of(policy: Mapping[str, Any], key: str) -> float:
+    """Return a duration of a policy, or 0 if it has none."""
+    return parse_duration(policy.get(key, "0s")) / 1000
 
 
 def starts_per_s(policy: Mapping[str, Any], setting: str) -> int:
@@ -104,7 +110,7 @@ class HandlerCheck:
             expected = "no_match"
         elif revision in self._effects(self._name):
             expected = "done"
-        elif self._policy.keys() & {"debounce_ms", "throttle_ms"}:  # it may have been coalesced
+        elif self._policy.keys() & {"debounce", "throttle"}:  # it may have been coalesced
             newest = max(each.revision for each in self._events.values() if each.key == event.key)
             expected = "done" if newest > revision else expected
         if handled.state != expected:
@@ -136,14 +142,14 @@ class HandlerCheck:
         due_s = seen_s[revision - 1]
         earlier = [r for r, e in self._events.items() if e.key == call.context.key and r < revision]
         self._require(call.context.coalesced <= len(earlier), call, "coalesced too many events")
-        if "debounce_ms" in policy:
+        if "debounce" in policy:
             first = [*earlier, revision][-1 - call.context.coalesced]
-            longest_s = seen_s[first - 1] + policy["debounce_ms_max"] / 1000
-            due_s = min(due_s + policy["debounce_ms"] / 1000, longest_s)
+            longest_s = seen_s[first - 1] + seconds_of(policy, "debounce_max")
+            due_s = min(due_s + seconds_of(policy, "debounce"), longest_s)
         elif len(call.revisions) < policy.get("batch_max", 1):
             before = (each for each in self._all_calls[self._name] if each.began_s <= call.began_s)
             if not any(each is not call and revision in each.revisions for each in before):
-                due_s += policy["batch_wait_ms"] / 1000
+                due_s += seconds_of(policy, "batch_wait")
         self._require(call.began_s >= due_s - ROUNDING_S, call, "did not wait")
 
     def _check_after(self, call: ObservedAttempt) -> None:
@@ -160,7 +166,7 @@ class HandlerCheck:
 
     def _is_last(self, call: ObservedAttempt) -> bool:
         """Return whether the policy allows no retry if this attempt fails."""
-        is_last = call.outcome == "gave up" or call.context.attempt > self._policy["retry_count"]
+        is_last = call.outcome == "gave up" or call.context.attempt >= self._policy["max_attempts"]
         return is_last and self._policy.get("on_failure") != "block"
 
     def _check_retries(self, calls: list[ObservedAttempt]) -> None:
@@ -173,21 +179,21 @@ class HandlerCheck:
                 self._require(is_due, call, "ignores the backoff")
 
     def _check_key_rates(self, calls: list[ObservedAttempt]) -> None:
-        """Check `throttle` and `rate_limit_per_key` under one fencing token."""
+        """Check `throttle` and `rate_per_key` under one fencing token."""
         first_calls = {call.context.revision: call for call in reversed(calls)}
-        for call, before in pairwise(first_calls.values() if "throttle_ms" in self._policy else ()):
+        for call, before in pairwise(first_calls.values() if "throttle" in self._policy else ()):
             if before.context.revision < call.context.revision and before.began_s <= call.began_s:
-                due_s = before.decided_s + self._policy["throttle_ms"] / 1000
+                due_s = before.decided_s + seconds_of(self._policy, "throttle")
                 self._require(call.began_s >= due_s - ROUNDING_S, call, "ignores the throttle")
-        if rate := starts_per_s(self._policy, "rate_limit_per_key"):
+        if rate := starts_per_s(self._policy, "rate_per_key"):
             for first, last in combinations(range(len(calls)), 2):
                 seconds = calls[last].began_s - calls[first].decided_s + ROUNDING_S
                 is_within = last - first + 1 <= rate * (1 + seconds)
                 self._require(is_within, calls[last], "exceeds the rate of its key")
 
     def _check_shared_rate(self) -> None:
-        """Check `rate_limit` over all nodes. Each further owner may start one attempt early."""
-        calls, rate = self._all_calls[self._name], starts_per_s(self._policy, "rate_limit")
+        """Check `rate` over all nodes. Each further owner may start one attempt early."""
+        calls, rate = self._all_calls[self._name], starts_per_s(self._policy, "rate")
         for first, last in combinations(range(len(calls) if rate else 0), 2):
             window = calls[first : last + 1]
             seconds = calls[last].began_s - min(call.decided_s for call in window) + ROUNDING_S
@@ -220,7 +226,7 @@ class HandlerCheck:
         if not must_finish:
             return
         wanted = list(self._events)
-        if policy.keys() & {"debounce_ms", "throttle_ms"}:
+        if policy.keys() & {"debounce", "throttle"}:
             wanted = list(
                 {event.key: revision for revision, event in self._events.items()}.values()
             )

@@ -15,6 +15,7 @@ from simulation.node.workloads.handlers.policy_checks import (
     FIRST_BACKOFF_S,
     PARTITIONS,
     ObservedAttempt,
+    seconds_of,
     starts_per_s,
 )
 from simulation.violation import Violation
@@ -53,15 +54,15 @@ class ProbeCheck:
     ) -> float:
         """Return when a first attempt is due, on a node that reads events immediately."""
         seen_s = self._seen_s[call.revisions[0] - 1]
-        if "debounce_ms" in policy:
+        if "debounce" in policy:
             later = (revision for revision in self._revisions if revision > before.revisions[-1])
             oldest_s = self._seen_s[next(later) - 1]
-            longest_s = oldest_s + policy["debounce_ms_max"] / 1000
-            return float(min(seen_s + policy["debounce_ms"] / 1000, longest_s))
+            longest_s = oldest_s + seconds_of(policy, "debounce_max")
+            return float(min(seen_s + seconds_of(policy, "debounce"), longest_s))
         if "after" in policy:
             others = [c for c in self._calls[policy["after"]] if c.revisions == call.revisions]
             return max(seen_s, others[-1].ended_s + CHECKPOINT_S) if others else call.began_s
-        return float(seen_s + policy.get("batch_wait_ms", 0) / 1000)
+        return float(seen_s + seconds_of(policy, "batch_wait"))
 
     def check_priority(self, first: str, second: str) -> None:
         """Check the order in which two idle handlers on one node start for an event."""
@@ -90,9 +91,9 @@ def _under_one_owner(calls: list[ObservedAttempt], revisions: list[int]) -> list
 
 def _next_start_s(before: ObservedAttempt, policy: Mapping[str, Any]) -> float:
     """Return when the key, the throttle and the rates allow the next call at the latest."""
-    intervals_s = [policy.get("throttle_ms", 0) / 1000]
-    if rate := starts_per_s(policy, "rate_limit"):
+    intervals_s = [seconds_of(policy, "throttle")]
+    if rate := starts_per_s(policy, "rate"):
         intervals_s.append(PARTITIONS / rate)
-    if rate := starts_per_s(policy, "rate_limit_per_key"):
+    if rate := starts_per_s(policy, "rate_per_key"):
         intervals_s.append(1 / rate)
     return float(max(before.ended_s, before.began_s + max(intervals_s)))

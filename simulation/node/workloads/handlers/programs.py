@@ -114,7 +114,7 @@ class Programs(ClientsWorkload):
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""
         machine.hook_settings["local_reads"] = self._has_local_reads
-        common: dict[str, Any] = {"start": "earliest", "retry_count": 10}
+        common: dict[str, Any] = {"start": "earliest", "max_attempts": 11}
         for name, options in (HANDLERS | {CHAINED: {"partitions": 1}}).items():
             declare = hook(programs.TOPICS + name, name=name, **common, **options)
             registry.add(declare(self._function(name)))

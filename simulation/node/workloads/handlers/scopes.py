@@ -39,12 +39,12 @@ class Scopes(Workload):
     def register(self, machine: Machine, registry: Registry) -> None:
         """Register both handlers."""
 
-        @hook(WRITES, name=NODE_HANDLER, scope="node", start="earliest", retry_count=10)
+        @hook(WRITES, name=NODE_HANDLER, scope="node", start="earliest", max_attempts=11)
         async def everywhere(context: HookContext) -> list[Effect]:
             await work(self.random, DURATION_S, FAILURE_PROBABILITY)
             return [effects.publish(f"done.{NODE_HANDLER}", f"{machine.name} {context.revision}")]
 
-        @hook(WRITES, name=LEADER_HANDLER, scope="leader", start="earliest", retry_count=10)
+        @hook(WRITES, name=LEADER_HANDLER, scope="leader", start="earliest", max_attempts=11)
         async def leading(context: HookContext) -> list[Effect]:
             if context.triggered:  # by another workload, not by a write
                 return []

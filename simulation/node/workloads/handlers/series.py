@@ -50,7 +50,7 @@ class SeriesWorkload(ClientsWorkload):
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""
 
-        @hook(TOPIC, name=NAME, start="earliest", partitions=PARTITIONS, retry_count=10)
+        @hook(TOPIC, name=NAME, start="earliest", partitions=PARTITIONS, max_attempts=11)
         async def handle(context: HookContext) -> effects.Effect:
             revision, order = context.revision, (context.fencing_token, context.key)
             if self._unfinished.get(order, revision) < revision:

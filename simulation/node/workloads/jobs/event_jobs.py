@@ -58,8 +58,8 @@ class EventJobs(Workload):
         """Register the handler on one node."""
 
         @hook(
-            WRITES, name=NAME, start="earliest", execution_mode="job", queue=QUEUE, retry_count=10,
-            job_priority="high", timeout_ms=5_000,
+            WRITES, name=NAME, start="earliest", execution_mode="job", queue=QUEUE, max_attempts=11,
+            job_priority="high", timeout="5s",
         )  # fmt: skip
         async def in_jobs(context: HookContext) -> list[Effect]:
             if context.triggered:  # triggered by another workload, not by a write

@@ -37,7 +37,7 @@ name = "fails"
 type = "shell"
 pattern = "evil"
 command = ["sh", "-c", 'echo "$TREMULA_HOOK_KEY" >&2; exit 1']
-retry_count = 0
+max_attempts = 1
 """
 SERVERS = ("dev", "gateway", "bench", "job work", "kv watch", "sub", "request listen")
 """Commands that run until they are stopped."""

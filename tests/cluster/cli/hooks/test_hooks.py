@@ -26,7 +26,7 @@ from hooks.effects import put
 from hooks.registry import hook
 
 
-@hook("orders.>", retry_count=0)
+@hook("orders.>", max_attempts=1)
 async def note_order(context):
     if context.key == "bad":
         raise ValueError("no such order" + "!" * 200)

@@ -131,7 +131,7 @@ def test_a_terminal_gets_no_line_that_is_too_long(
 @pytest.mark.slow
 def test_a_long_disabled_webhook_reports_its_gap(tmp_path: Path) -> None:
     """`show`, `doctor` and `enable` report it, and the remaining event is delivered."""
-    settings = f"{OPENED}[limits.hooks]\ndisabled_retention_ms = 100\n"
+    settings = f"{OPENED}[limits.hooks]\ndisabled_retention = '100ms'\n"
     with running_node(tmp_path, settings) as endpoint, running_receiver() as receiver:
 
         def cli(*arguments: str) -> CommandResult:

@@ -30,7 +30,7 @@ type = "file"
 template = "t.j2"
 path = "made"
 debounce = "1ms"
-retry_count = 0
+max_attempts = 1
 check_command = "{check}"
 reload_command = "{reload}"
 """

@@ -54,14 +54,14 @@ pattern = "vault.direct"
 type = "shell"
 shell = true
 command = "cat >&2; exit 1"
-retry_count = 0
+max_attempts = 1
 [[hooks.handlers]]
 name = "queued"
 pattern = "vault.queued"
 type = "shell"
 shell = true
 command = "cat >&2; exit 1"
-retry_count = 0
+max_attempts = 1
 execution_mode = "job"
 queue = "shop-events"
 """

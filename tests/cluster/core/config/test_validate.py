@@ -138,7 +138,7 @@ async def test_a_module_that_never_loads_times_out(
     text = "import subprocess, time\nchild = subprocess.Popen(['sleep', '600'])\n"
     text += f"open({str(note)!r}, 'w').write(str(child.pid))\ntime.sleep(600)\n"
     write(tmp_path, slow__py=text)
-    hooks = '[hooks]\nmodules = ["slow"]\n[limits.hooks]\nhost_start_ms_max = 4321\n'
+    hooks = '[hooks]\nmodules = ["slow"]\n[limits.hooks]\nhost_start_max = "4321ms"\n'
     write(tmp_path, node__toml=NODE + hooks)
     (problem,) = relative_problems_of(tmp_path / "node.toml")
     assert problem.startswith("node.toml:5: hooks.modules.slow: did not load in 4321 ms")

@@ -16,12 +16,12 @@ BUSY_S = 20.0
 GRACE_S = 3.0  # how long a supervisor waits before it kills the node
 
 
-@hook("work.*", start="earliest", timeout_ms=30_000, loop="trio")
+@hook("work.*", start="earliest", timeout="30s", loop="trio")
 async def works_long(context: HookContext) -> None:
     await trio.sleep(BUSY_S)
 
 
-@hook("work.*", start="earliest", timeout_ms=30_000, scope="leader", loop="trio")
+@hook("work.*", start="earliest", timeout="30s", scope="leader", loop="trio")
 async def works_for_the_leader(context: HookContext) -> None:
     await trio.sleep(BUSY_S)
 

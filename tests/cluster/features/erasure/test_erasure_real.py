@@ -20,9 +20,9 @@ command = "{script}"
 {more}
 """
 HANDLERS = {
-    "dies": "retry_count = 0",
-    "job": 'retry_count = 0\nexecution_mode = "job"',
-    "retries": "retry_count = 10",
+    "dies": "max_attempts = 1",
+    "job": 'max_attempts = 1\nexecution_mode = "job"',
+    "retries": "max_attempts = 11",
 }
 
 

@@ -8,7 +8,7 @@ from tremula.runtime.api.decorators import hook, job
 from tremula.runtime.api.exceptions import GiveUp
 
 
-@hook("orders.placed", execution_mode="job", retry_count=5, start="earliest")
+@hook("orders.placed", execution_mode="job", max_attempts=6, start="earliest")
 async def invoice(context: HookContext) -> list[Effect]:
     """Store the event's payload under its key and revision."""
     return [put(f"invoiced/{context.key}/{context.revision}", context.event.payload)]

@@ -41,7 +41,7 @@ command = ["sh", "-c", "cat >&2; echo MARK $PASSWORD >&2; exit 1"]
 env = ["PASSWORD"]
 filter = 'event.key != "MARK"'
 on_failure = "block"
-retry_count = 0
+max_attempts = 1
 [[hooks.handlers]]
 name = "chat"
 pattern = "t"
@@ -49,7 +49,7 @@ type = "webhook"
 url = "{url}/MARK?token=MARK"
 headers = {{ X-Api-Key = "MARK" }}
 secret_file = "secret"
-retry_count = 0
+max_attempts = 1
 [[hooks.handlers]]
 name = "copy"
 pattern = "never"

@@ -182,7 +182,7 @@ def test_oversized_headers_fail_only_their_call(grpc: GrpcClient) -> None:
 @pytest.mark.slow
 def test_connection_is_refused_in_its_own_protocol(tmp_path: Path) -> None:
     """Its calls do not run, and only a few refused connections stay open."""
-    limits = "[limits.gateway]\naddress_connections_max = 3\nhead_ms_max = 600000\n"
+    limits = "[limits.gateway]\naddress_connections_max = 3\nhead_max = '10m'\n"
     put = call_of("KV/Put") + body(framed(pb.PutRequest(key=b"k")))
     with live_port(tmp_path, limits) as port, ExitStack() as stack:
         silent = [

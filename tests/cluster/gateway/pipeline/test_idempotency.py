@@ -260,7 +260,7 @@ def test_an_incoming_webhook_refuses_another_body_with_the_same_key(live: LiveGa
 @pytest.mark.slow
 def test_the_window_and_the_space_are_configurable(tmp_path: Path) -> None:
     """At the bound, new keys are refused until old ones expire."""
-    limits = "[limits.client]\nidempotency_window_ms = 2000\nidempotency_bytes_max = 200\n"
+    limits = "[limits.client]\nidempotency_window = '2s'\nidempotency_bytes_max = 200\n"
     with live_gateway(tmp_path, limits) as live:
         first = live.api("POST", "/topics/t", b"", Idempotency_Key="a")
         full = live.api("POST", "/topics/t", b"", Idempotency_Key="b")

@@ -21,7 +21,7 @@ pattern = "shop.failing"
 type = "shell"
 shell = true
 command = "echo '{MARKUP}' >&2; exit 3"
-retry_count = 0
+max_attempts = 1
 """
 
 

@@ -271,7 +271,7 @@ class Model:
 
     def _join(self, **policy: Any) -> None:
         if len(self.members) < 4:
-            policy |= {"concurrency": 3, "retry_count": 1, "overlap": self.overlaps}
+            policy |= {"concurrency": 3, "max_attempts": 2, "overlap": self.overlaps}
             self.members.append(Worker(self, policy, None))
 
     def _expire(self, member: Worker) -> None:

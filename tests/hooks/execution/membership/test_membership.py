@@ -125,7 +125,7 @@ async def test_a_partitioned_member_stops_before_its_successor_starts(clock: Moc
         async def slow(context: HookContext) -> None:
             await trio.sleep(4.9)
 
-        fleet.add_handler("h", slow, timeout_ms=5000, concurrency=1)
+        fleet.add_handler("h", slow, timeout="5s", concurrency=1)
         a, b = await fleet.start("a", "b")
         await until(lambda: len(b.service.works[0].partitions) == 8)
         for number in range(16):
@@ -150,7 +150,7 @@ async def test_a_lease_counts_from_the_request_and_not_the_response(clock: MockC
         async def slow(context: HookContext) -> None:
             await trio.sleep(29)
 
-        fleet.add_handler("h", slow, concurrency=16, timeout_ms=30_000)
+        fleet.add_handler("h", slow, concurrency=16, timeout="30s")
         a, b = await fleet.start("a", "b")
         await until(lambda: len(b.service.works[0].partitions) == 8)
         a.port.response_delay_s = 2

@@ -165,7 +165,7 @@ async def test_deposed_leader_cancels_a_long_attempt(clock: MockClock) -> None:
         async def long(context: HookContext) -> None:
             await trio.sleep(25)
 
-        fleet.add_handler("h", long, scope="leader", timeout_ms=30_000)
+        fleet.add_handler("h", long, scope="leader", timeout="30s")
         a, b = await fleet.start("a", "b")
         fleet.cluster.set_leader("a")
         await until(lambda: members(fleet, "h") == ["a/1"])
@@ -262,7 +262,7 @@ async def test_handler_waits_for_its_predecessors(clock: MockClock) -> None:
             return then.began >= first.began + 1
 
         fleet.add_handler(
-            "first", slow, scope="leader", retry_count=0, filter='event.key != "other"'
+            "first", slow, scope="leader", max_attempts=1, filter='event.key != "other"'
         )
         fleet.add_handler("then", returns_immediately, after=["first"])
         fleet.add_handler("alone", returns_immediately, after=["nobody"])

@@ -36,7 +36,7 @@ def written(progress: HandlerProgress) -> list[list[Any]]:
 
 def test_executions_are_recorded_in_the_checkpoint() -> None:
     """Successes are the row's ninth item. Failed and filtered events are left out."""
-    work = one_partition(report_executions=True, retry_count=1, filter='event.key != "no"')
+    work = one_partition(report_executions=True, max_attempts=2, filter='event.key != "no"')
     read(work, (1, "a"), (2, "b"), (3, "no"))
     (first,), (second,) = take_all(work)
     work.end([first], Failed("no use", final=True), 0, 0.0, 10)
@@ -65,7 +65,7 @@ def test_a_batch_is_reported_once_under_its_newest_event() -> None:
     (batch,) = take_all(work)
     work.end(batch, Succeeded(), 0, 0.0, 7)
     assert written(HandlerProgress(work, TIGHT_LIMITS, 0)) == [[[], [[3, 1, 7, 3]]]]
-    work = one_partition(report_executions=True, debounce_ms=100)
+    work = one_partition(report_executions=True, debounce="100ms")
     read(work, (1, "a"), (2, "a"))
     (items,) = take_all(work, 100)
     work.end(items, Succeeded(), 100, 0.0, 7)
@@ -107,7 +107,7 @@ async def test_each_execution_is_reported_once_despite_node_failures(clock: Mock
 
     async with running_fleet() as fleet:
         fleet.add_handler(
-            "h", fails_for_some, pattern="hooks.>", report_executions=True, retry_count=1
+            "h", fails_for_some, pattern="hooks.>", report_executions=True, max_attempts=2
         )
         fleet.add_handler("silent", returns_immediately, pattern="hooks.>")
         a, _, _ = await fleet.start("a", "b", "c")

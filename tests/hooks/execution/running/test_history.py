@@ -72,7 +72,7 @@ async def test_a_batch_whose_effects_were_refused_is_one_attempt(clock: MockCloc
             returns_refused_effect,
             pattern="orders.*",
             batch_max=3,
-            batch_wait_ms=5_000,
+            batch_wait="5s",
             partitions=1,
         )
         (node,) = await fleet.start("a")
@@ -114,7 +114,7 @@ async def test_an_erasure_clears_the_error_of_a_batch_that_is_not_stored_yet(
         raise ValueError(message)  # the traceback quotes this line
 
     async with running_fleet() as fleet:
-        settings = {"batch_max": 2, "batch_wait_ms": 5_000, "partitions": 1, "retry_count": 0}
+        settings = {"batch_max": 2, "batch_wait": "5s", "partitions": 1, "max_attempts": 1}
         fleet.add_handler("h", fails, pattern="orders.*", **settings)
         (node,) = await fleet.start("a")
         node.service.note_erasure(2)

@@ -22,7 +22,7 @@ async def test_failing_event_is_retried_and_then_dead_lettered(clock: MockClock)
             raise ValueError(f"attempt {context.attempt}")
 
     async with running_fleet() as fleet:
-        fleet.add_handler("h", fails, retry_count=3)
+        fleet.add_handler("h", fails, max_attempts=4)
         (a,) = await fleet.start("a")
         fleet.cluster.put("k")
         fleet.cluster.put("k")
@@ -53,7 +53,7 @@ async def test_a_handler_may_skip_what_it_cannot_handle(clock: MockClock) -> Non
         raise ValueError
 
     async with running_fleet() as fleet:
-        fleet.add_handler("h", fails, retry_count=0, on_failure="skip")
+        fleet.add_handler("h", fails, max_attempts=1, on_failure="skip")
         (a,) = await fleet.start("a")
         fleet.cluster.put("k")
         await fleet.until_done("h")
@@ -73,7 +73,7 @@ async def test_blocked_key_does_not_block_other_keys(clock: MockClock) -> None:
     async with running_fleet(
         partition_events_max=8, handler_events_max=16, read_events_max=8, completed_ahead_max=64
     ) as fleet:
-        fleet.add_handler("h", poisoned, retry_count=0, on_failure="block", partitions=4)
+        fleet.add_handler("h", poisoned, max_attempts=1, on_failure="block", partitions=4)
         (a,) = await fleet.start("a")
         for number in range(400):
             fleet.cluster.put("poison" if number % 4 == 0 else f"k{number % 40}")
@@ -180,7 +180,7 @@ async def test_handler_resumes_when_dead_letter_queue_has_space(clock: MockClock
         raise ValueError
 
     async with running_fleet() as fleet:
-        fleet.add_handler("h", fails, retry_count=0)
+        fleet.add_handler("h", fails, max_attempts=1)
         (a,) = await fleet.start("a")
         await until(lambda: a.service.works[0].partitions)
         held = "UPDATE consumer_groups SET dead_held = ?"

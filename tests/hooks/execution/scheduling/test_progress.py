@@ -21,7 +21,7 @@ from tremula import HookContext, Snooze, put
 from tremula.groups.assignment import partition_of
 from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Postponed, Succeeded
 
-HOUR: Any = {"retry_for_ms": 3_600_000}
+HOUR: Any = {"retry_for": "1h"}
 
 
 async def by_name(context: HookContext) -> None:
@@ -50,9 +50,9 @@ async def seconds_to_handle(fleet: Fleet, *keys: str) -> float:
         ("fails", 1, 300, {"on_failure": "block"}),
         ("late", 6, 6, {"concurrency": 3, **HOUR}),
         ("polls", 40, 40, {"concurrency": 2}),
-        ("hangs", 2, 100, {"timeout_ms": 30_000}),
+        ("hangs", 2, 100, {"timeout": "30s"}),
         ("busy", 3, 300, {"concurrency": 1}),
-        ("limited", 20, 100, {"rate_limit_per_key": "1/m"}),
+        ("limited", 20, 100, {"rate_per_key": "1/m"}),
     ],
     ids=str,
 )
@@ -75,7 +75,7 @@ async def test_healthy_keys_pass(
 async def test_failing_keys_leave_most_of_a_rate_to_the_others(clock: MockClock) -> None:
     """Their attempts are quick, so they need hardly any of the slots' time."""
     async with running_fleet() as fleet:
-        declare(fleet, by_name, rate_limit="10/s", **HOUR)
+        declare(fleet, by_name, rate="10/s", **HOUR)
         await start(fleet, "a")
         for number in range(20):
             fleet.cluster.put(f"fails {number}")
@@ -86,7 +86,7 @@ async def test_failing_keys_leave_most_of_a_rate_to_the_others(clock: MockClock)
 async def test_reading_resumes_when_all_ready_keys_begin_to_wait(clock: MockClock) -> None:
     """They have filled the buffer while the only slot was busy."""
     async with running_fleet(**SMALL) as fleet:
-        declare(fleet, by_name, concurrency=1, rate_limit_per_key="1/m", **HOUR)
+        declare(fleet, by_name, concurrency=1, rate_per_key="1/m", **HOUR)
         await start(fleet, "a")
         limited = [*map(str, range(30))]
         await seconds_to_handle(fleet, *limited)

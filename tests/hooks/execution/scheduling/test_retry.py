@@ -27,21 +27,21 @@ def test_backoff_doubles_up_to_a_limit_with_jitter(attempt: int, ceiling: int) -
     assert policy().backoff.random_delay_ms(attempt, 0.999_999) == ceiling
 
 
-def test_retry_count_excludes_the_first_attempt() -> None:
-    """A retry count of 3 means four attempts."""
-    retries = policy(retry_count=3)
+def test_max_attempts_includes_the_first_attempt() -> None:
+    """The fourth of four attempts is the last."""
+    retries = policy(max_attempts=4)
     assert [retries.is_last(attempt) for attempt in (1, 3, 4)] == [False, False, True]
-    assert policy(retry_count=0).is_last(1)
+    assert policy(max_attempts=1).is_last(1)
 
 
 @pytest.mark.parametrize(
     "options",
     [
         {},
-        {"retry_count": 0, "retry_pauses": ["1s", "1m"]},
+        {"max_attempts": 1, "backoff": ["1s", "1m"]},
         {"max_attempts": 2, "backoff": []},
         {"retry_for": "1h", "backoff": "2s", "backoff_max": "1m"},
-        {"retry_for_ms": 500, "backoff_max_ms": 5_000},
+        {"retry_for": "500ms", "backoff_max": "5s"},
     ],
 )
 def test_the_fake_has_the_policy_of_a_node(options: dict[str, object]) -> None:

@@ -73,7 +73,7 @@ async def test_an_event_waits_only_once_behind_a_slow_one(clock: MockClock) -> N
         await trio.sleep(0 if context.key == "warm" else 0.995)
 
     async with running_fleet() as fleet:
-        await start_warm(fleet, body, timeout_ms=1_000, concurrency=20)
+        await start_warm(fleet, body, timeout="1s", concurrency=20)
         for number in range(20):
             fleet.cluster.put(f"k{number}")
         await fleet.until_done("h")
@@ -124,7 +124,7 @@ def begin_series(work: HandlerWork) -> RunningSeries:
 
 
 @pytest.mark.parametrize(
-    "options", [{"rate_limit": "100/s"}, {"breaker_failures": 3}, {"after": ["other"]}], ids=str
+    "options", [{"rate": "100/s"}, {"breaker_failures": 3}, {"after": ["other"]}], ids=str
 )
 def test_a_policy_that_decides_each_start_prevents_series(options: dict[str, object]) -> None:
     """The runner could not apply it."""

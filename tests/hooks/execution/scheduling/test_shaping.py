@@ -45,7 +45,7 @@ def test_filtered_event_is_skipped() -> None:
 
 def test_condition_error_dead_letters_the_event() -> None:
     """An event whose condition fails becomes a dead letter without being run or retried."""
-    work = one_partition(filter="data.no_such_field == 1", retry_count=3)
+    work = one_partition(filter="data.no_such_field == 1", max_attempts=4)
     read(work, (1, "a"))
     ((item,),) = take_all(work)
     assert item.failure is not None
@@ -72,7 +72,7 @@ def test_new_condition_unblocks_a_blocked_key() -> None:
 
 def test_final_failure_is_not_retried() -> None:
     """A final failure makes the event a dead letter at once, even if retries remain."""
-    work = one_partition(retry_count=5)
+    work = one_partition(max_attempts=6)
     read(work, (1, "a"))
     (items,) = take_all(work)
     work.end(items, Failed("no use", final=True), 0, 0.0)
@@ -82,7 +82,7 @@ def test_final_failure_is_not_retried() -> None:
 
 def test_skipped_events_are_reported_in_the_checkpoint() -> None:
     """A checkpoint lists skipped events as the eighth item of the partition's row."""
-    work = one_partition(retry_count=0, on_failure="skip")
+    work = one_partition(max_attempts=1, on_failure="skip")
     read(work, (1, "a"))
     (items,) = take_all(work)
     work.end(items, FAILURE, 0, 0.0)
@@ -97,7 +97,7 @@ def test_skipped_events_are_reported_in_the_checkpoint() -> None:
 
 def test_debounce_waits_for_a_quiet_period_and_runs_the_newest() -> None:
     """Each event restarts its key's debounce timer, and the newest absorbs the older ones."""
-    work = one_partition(debounce_ms=100)
+    work = one_partition(debounce="100ms")
     read(work, (1, "a"), now_ms=0)
     read(work, (2, "a"), (3, "b"), now_ms=60)
     assert take(work, 159) == []
@@ -109,8 +109,8 @@ def test_debounce_waits_for_a_quiet_period_and_runs_the_newest() -> None:
 
 
 def test_debounce_has_a_maximum_delay() -> None:
-    """A key that keeps getting events runs at most `debounce_ms_max` after the first one."""
-    work = one_partition(debounce_ms=100, debounce_ms_max=250)
+    """A key that keeps getting events runs at most `debounce_max` after the first one."""
+    work = one_partition(debounce="100ms", debounce_max="250ms")
     for revision, now_ms in enumerate(range(0, 250, 50), 1):
         read(work, (revision, "a"), now_ms=now_ms)
         assert take(work, now_ms) == []
@@ -120,7 +120,7 @@ def test_debounce_has_a_maximum_delay() -> None:
 
 def test_a_floor_stays_below_a_held_event() -> None:
     """Checkpoints complete coalesced events but not the held one, which the next owner gets."""
-    work = one_partition(debounce_ms=100)
+    work = one_partition(debounce="100ms")
     progress = HandlerProgress(work, LIMITS, 0)
     read(work, (1, "a"), (2, "b"), (3, "a"))
     assert take(work) == []
@@ -139,7 +139,7 @@ def test_a_floor_stays_below_a_held_event() -> None:
 
 def test_coalesced_event_does_not_run_after_a_pause() -> None:
     """When a pause drops a held event, the older event coalesced into it is not run separately."""
-    work = one_partition(debounce_ms=100)
+    work = one_partition(debounce="100ms")
     read(work, (1, "z"), (2, "a"), (3, "a"))
     work.assign([MINE._replace(paused=True)], lambda _: ())
     work.assign([MINE], lambda _: ())
@@ -149,7 +149,7 @@ def test_coalesced_event_does_not_run_after_a_pause() -> None:
 
 def test_an_event_that_has_started_is_not_coalesced() -> None:
     """An event that is running or awaiting a retry is not coalesced, but later events are."""
-    work = one_partition(debounce_ms=100, retry_count=1)
+    work = one_partition(debounce="100ms", max_attempts=2)
     read(work, (1, "a"))
     (items,) = take_all(work, 100)
     read(work, (2, "a"), (3, "a"), now_ms=100)
@@ -162,7 +162,7 @@ def test_an_event_that_has_started_is_not_coalesced() -> None:
 
 def test_event_whose_attempt_was_cancelled_is_not_coalesced() -> None:
     """An event whose attempt was cancelled restarts at once, neither throttled nor coalesced."""
-    work = one_partition(throttle_ms=1_000)
+    work = one_partition(throttle="1s")
     read(work, (1, "a"))
     (items,) = take_all(work)
     work.cancel(items)
@@ -173,7 +173,7 @@ def test_event_whose_attempt_was_cancelled_is_not_coalesced() -> None:
 
 def test_partition_full_of_held_events_makes_progress() -> None:
     """A partition that is full of held events resumes reading once they become due and run."""
-    work = one_partition(debounce_ms=100)
+    work = one_partition(debounce="100ms")
     progress = HandlerProgress(work, LIMITS, 0)
     keys = [f"k{number % 7}" for number in range(40)]
     seen: list[int] = []
@@ -202,7 +202,7 @@ def test_new_owner_reads_the_oldest_event_despite_the_completion_limit() -> None
 
 def test_throttle_starts_at_once_and_then_holds_the_newest() -> None:
     """Throttling starts a key once per interval, not counting retries, and delays no other key."""
-    work = one_partition(throttle_ms=1_000)
+    work = one_partition(throttle="1s")
     read(work, (1, "a"))
     assert take(work, 0) == [1]
     read(work, (2, "a"), (3, "a"), (4, "b"), now_ms=10)
@@ -218,7 +218,7 @@ def test_throttle_starts_at_once_and_then_holds_the_newest() -> None:
 
 def test_rate_limited_key_does_not_delay_other_keys() -> None:
     """A key over its rate limit waits until the rate allows a start, while other keys proceed."""
-    work = one_partition(rate_limit_per_key="2/s")
+    work = one_partition(rate_per_key="2/s")
     read(work, (1, "a"), (2, "a"), (3, "a"), (4, "b"))
     assert take(work, 0) == [1, 4]
     assert take(work, 0) == [2]
@@ -231,7 +231,7 @@ def test_rate_limited_key_does_not_delay_other_keys() -> None:
 
 def test_node_gets_its_share_of_a_rate_limit() -> None:
     """A node gets one initial start, and then a rate in proportion to the partitions it owns."""
-    work = HandlerWork(definition(partitions=4, rate_limit="8/s", concurrency=9), LIMITS, 1 << 20)
+    work = HandlerWork(definition(partitions=4, rate="8/s", concurrency=9), LIMITS, 1 << 20)
     work.assign([MINE, Assignment(GROUP, 1, 1, 0, False)], lambda _: ())
     keys = [f"k{number}" for number in range(200)]
     events = [(revision, key) for revision, key in enumerate(keys, 1)]
@@ -245,7 +245,7 @@ def test_node_gets_its_share_of_a_rate_limit() -> None:
 
 def test_moving_a_partition_does_not_raise_the_rate() -> None:
     """A node earns no starts for the time during which it did not own a partition."""
-    work = HandlerWork(definition(partitions=1, rate_limit="1/s"), LIMITS, 1 << 20)
+    work = HandlerWork(definition(partitions=1, rate="1/s"), LIMITS, 1 << 20)
     work.assign([MINE], lambda _: ())
     read(work, (1, "a"), (2, "b"), (3, "c"))
     assert take(work, 0) == [1]
@@ -260,7 +260,7 @@ def test_moving_a_partition_does_not_raise_the_rate() -> None:
 def test_an_open_breaker_starts_one_probe() -> None:
     """Consecutive failures open the breaker, attempts that were already running do not affect it,
     and only a successful probe closes it."""
-    work = one_partition(breaker_failures=2, breaker_open_ms=1_000, retry_count=0)
+    work = one_partition(breaker_failures=2, breaker_open="1s", max_attempts=1)
     read(work, *((revision, f"k{revision}") for revision in range(1, 6)))
     running = [work.take(0) for _ in range(3)]
     work.end(running[0], FAILURE, 0, 0.0)
@@ -291,7 +291,7 @@ def fail_next(work: HandlerWork, now_ms: int, outcome: Failed = FAILURE) -> tupl
 def test_probes_use_no_attempts(hold_ms: int | None) -> None:
     """An outage of any length makes no dead letter once `breaker_failures` attempts have failed,
     even if each failure has also paused the handler."""
-    work = one_partition(breaker_failures=2, breaker_open_ms=1_000, retry_count=2)
+    work = one_partition(breaker_failures=2, breaker_open="1s", max_attempts=3)
     read(work, (1, "a"))
     outage = Failed("down", hold_handler_ms=hold_ms)
     numbers = [fail_next(work, minute * 60_000, outage)[1] for minute in range(10)]
@@ -301,7 +301,7 @@ def test_probes_use_no_attempts(hold_ms: int | None) -> None:
 
 def test_a_bad_event_does_not_keep_the_breaker_open() -> None:
     """Probes take turns. After one succeeds, the bad event uses its remaining attempts."""
-    work = one_partition(breaker_failures=1, breaker_open_ms=1_000, retry_count=1)
+    work = one_partition(breaker_failures=1, breaker_open="1s", max_attempts=2)
     read(work, (1, "bad"))
     assert [fail_next(work, now_ms) for now_ms in (0, 60_000)] == [(1, 1), (1, 2)]
     read(work, (2, "good"), now_ms=60_001)
@@ -315,7 +315,7 @@ def test_a_bad_event_does_not_keep_the_breaker_open() -> None:
 @pytest.mark.parametrize(("status", "failed"), [(400, [1]), (422, [1]), (401, []), (500, [])])
 def test_a_probe_counts_if_the_receiver_blames_its_event(status: int, failed: list[int]) -> None:
     """Otherwise the event behind it, which could close the breaker, would never be sent."""
-    work = one_partition(breaker_failures=1, breaker_open_ms=1_000, retry_count=2)
+    work = one_partition(breaker_failures=1, breaker_open="1s", max_attempts=3)
     read(work, (1, "a"), (2, "a"))
     for minute in range(3):
         fail_next(work, minute * 60_000, Failed("no", exchange=({"status": status}, b"")))
@@ -324,7 +324,7 @@ def test_a_probe_counts_if_the_receiver_blames_its_event(status: int, failed: li
 
 def test_a_probe_that_gives_up_is_final() -> None:
     """A handler can still reject an event while its breaker is open."""
-    work = one_partition(breaker_failures=1, breaker_open_ms=1_000, retry_count=5)
+    work = one_partition(breaker_failures=1, breaker_open="1s", max_attempts=6)
     read(work, (1, "a"))
     fail_next(work, 0)
     fail_next(work, 60_000, Failed("never", final=True))
@@ -336,7 +336,7 @@ def test_a_probe_that_gives_up_is_final() -> None:
 
 def test_batch_starts_when_full_or_after_its_wait() -> None:
     """A batch holds several keys in log order, and starts when it is full or its wait ends."""
-    work = one_partition(batch_max=3, batch_wait_ms=100)
+    work = one_partition(batch_max=3, batch_wait="100ms")
     read(work, (1, "a"), (2, "b"), now_ms=0)
     assert take_all(work, 99) == []
     read(work, (3, "a"), (4, "b"), now_ms=99)
@@ -351,7 +351,7 @@ def test_batch_starts_when_full_or_after_its_wait() -> None:
 
 def test_batch_does_not_wait_when_the_partition_is_full() -> None:
     """A parked partition starts a partial batch at once, because it cannot read more events."""
-    work = one_partition(batch_max=4, batch_wait_ms=60_000, retry_count=9)
+    work = one_partition(batch_max=4, batch_wait="1m", max_attempts=10)
     read(work, (1, "a"), (2, "b"), (3, "c"), (4, "d"))
     (batch,) = take_all(work)
     work.end(batch[:1], FAILURE, 0, 0.0)
@@ -363,7 +363,7 @@ def test_batch_does_not_wait_when_the_partition_is_full() -> None:
 
 def test_failed_batch_is_retried_one_by_one() -> None:
     """Each event of a failed batch gets all its attempts, so only the bad one is dead-lettered."""
-    work = one_partition(batch_max=4, retry_count=0)
+    work = one_partition(batch_max=4, max_attempts=1)
     read(work, (1, "a"), (2, "a"), (3, "b"))
     (batch,) = take_all(work)
     work.end(batch, Failed("one of them", final=True), 0, 0.0)
@@ -441,7 +441,7 @@ def test_order_by_handler_runs_events_serially() -> None:
 
 def test_removing_debounce_releases_held_events() -> None:
     """A held event starts at once when a policy without debounce takes effect."""
-    work = one_partition(debounce_ms=60_000)
+    work = one_partition(debounce="1m")
     read(work, (1, "a"))
     assert take(work) == []
     work.update(definition(partitions=1, concurrency=9))

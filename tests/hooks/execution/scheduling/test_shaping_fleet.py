@@ -13,7 +13,7 @@ KEYS = [f"k{number}" for number in range(12)]
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "kill"])
-@pytest.mark.parametrize("shape", [{"debounce_ms": 2_000}, {"throttle_ms": 3_000}])
+@pytest.mark.parametrize("shape", [{"debounce": "2s"}, {"throttle": "3s"}])
 async def test_newest_held_event_survives_the_loss_of_its_node(
     shape: dict[str, int], end: str, clock: MockClock
 ) -> None:
@@ -41,7 +41,7 @@ async def test_newest_held_event_survives_the_loss_of_its_node(
 async def test_rate_limit_applies_across_nodes(clock: MockClock) -> None:
     """Three nodes together stay within the rate, apart from one initial start each."""
     async with running_fleet() as fleet:
-        fleet.add_handler("h", returns_immediately, rate_limit="10/s")
+        fleet.add_handler("h", returns_immediately, rate="10/s")
         await fleet.start("a", "b", "c")
         await trio.sleep(2)
         for number in range(200):
@@ -63,7 +63,7 @@ async def test_context_has_the_number_of_coalesced_events(clock: MockClock) -> N
         seen.append(context.coalesced)
 
     async with running_fleet() as fleet:
-        fleet.add_handler("h", counts, debounce_ms=500)
+        fleet.add_handler("h", counts, debounce="500ms")
         (a,) = await fleet.start("a")
         await until(lambda: a.service.works[0].partitions)
         for _ in range(5):
@@ -81,7 +81,7 @@ async def test_batches_reach_a_handler_whole_and_commit_once(clock: MockClock) -
         batches.append([delivery.revision for delivery in context.deliveries])
 
     async with running_fleet() as fleet:
-        fleet.add_handler("h", collects, batch_max=10, batch_wait_ms=100, partitions=2)
+        fleet.add_handler("h", collects, batch_max=10, batch_wait="100ms", partitions=2)
         await fleet.start("a", "b")
         for number in range(100):
             fleet.cluster.put(f"k{number % 9}")

@@ -93,7 +93,7 @@ def test_debounce_matches_the_model(
 ) -> None:
     """Debounce matches the model in the events it starts, their times and coalesced counts."""
     longest_ms = calm_ms + more_ms
-    seen = simulate(events, takes_ms, debounce_ms=calm_ms, debounce_ms_max=longest_ms)
+    seen = simulate(events, takes_ms, debounce=f"{calm_ms}ms", debounce_max=f"{longest_ms}ms")
     wait = Wait(calm_ms=calm_ms, longest_ms=longest_ms)
     assert sorted(seen) == sorted(model_per_key(events, takes_ms, "abc", wait))
 
@@ -104,7 +104,7 @@ def test_throttle_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, apart_ms: int
 ) -> None:
     """As in the model, a key's first event starts at once and its newest after the interval."""
-    seen = simulate(events, takes_ms, throttle_ms=apart_ms)
+    seen = simulate(events, takes_ms, throttle=f"{apart_ms}ms")
     assert sorted(seen) == sorted(model_per_key(events, takes_ms, "abc", Wait(apart_ms=apart_ms)))
 
 
@@ -138,7 +138,7 @@ def test_batching_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, batch_max: int, wait_ms: int
 ) -> None:
     """Batching starts the same batches at the same times as the model."""
-    seen = simulate(events, takes_ms, batch_max=batch_max, batch_wait_ms=wait_ms)
+    seen = simulate(events, takes_ms, batch_max=batch_max, batch_wait=f"{wait_ms}ms")
     assert seen == model_batches(events, takes_ms, batch_max, wait_ms)
 
 

@@ -45,7 +45,7 @@ def test_a_condition_that_held_may_fail_later() -> None:
 def test_a_batch_that_grows_keeps_its_reservation() -> None:
     """It commits at once, and leaves no key reserved."""
     cluster = Cluster()
-    member = Member(cluster, batch_max=8, batch_wait_ms=0)
+    member = Member(cluster, batch_max=8, batch_wait="0s")
     revisions = [cluster.publish("k", [["read", A], ["write", A]]) for _ in range(2)]
     member.run_attempts()
     change(cluster, A)
@@ -64,7 +64,7 @@ def test_batches_can_be_enabled_before_a_conflict() -> None:
     first, other = cluster.publish("k", READ_A), cluster.publish("l", WRITE_B)
     member.run_attempts()
     member.build(flush=True)
-    member.update(batch_max=8, batch_wait_ms=0)
+    member.update(batch_max=8, batch_wait="0s")
     later = [cluster.publish(key, WRITE_B) for key in "kl"]
     member.run_attempts()
     change(cluster, A)
@@ -77,7 +77,7 @@ def test_batches_can_be_enabled_before_a_conflict() -> None:
 def test_a_short_pause_keeps_the_order_of_a_batch() -> None:
     """The conflict arrives during the pause, while a later event of the second key is running."""
     cluster = Cluster()
-    member = Member(cluster, batch_max=2, batch_wait_ms=0)
+    member = Member(cluster, batch_max=2, batch_wait="0s")
     revisions = [cluster.publish(key, READ_A) for key in "lkl"]
     member.read()
     member.start()
@@ -111,7 +111,7 @@ def test_an_event_that_may_run_again_is_not_done() -> None:
 def test_a_refused_event_stays_refused() -> None:
     """A superseded redrive does not start because a batch of its partition runs again."""
     cluster = Cluster()
-    member = Member(cluster, batch_max=8, batch_wait_ms=0)
+    member = Member(cluster, batch_max=8, batch_wait="0s")
     first = cluster.publish("k", READ_A)
     member.run_attempts()
     refused = cluster.publish("l", WRITE_B)
@@ -128,7 +128,7 @@ def test_a_refused_event_stays_refused() -> None:
 def test_a_series_in_a_cluster_without_transactions() -> None:
     """The attempt fails, and the rest of its key waits for it until the upgrade is confirmed."""
     cluster = Cluster(version=12)
-    member = Member(cluster, retry_count=1)
+    member = Member(cluster, max_attempts=2)
     member.become_quick()
     revisions = [cluster.publish("k", program) for program in (READ_A, WRITE_B, WRITE_B)]
     member.run_attempts()
@@ -142,7 +142,7 @@ def test_a_series_in_a_cluster_without_transactions() -> None:
 def test_a_failure_is_validated_after_many_conflicts() -> None:
     """The function has read two keys at different times, which a client keeps changing."""
     cluster = Cluster()
-    member = Member(cluster, retry_count=0)
+    member = Member(cluster, max_attempts=1)
     revision = cluster.publish("k", [["read", A], ["audit", A]])
     for _ in range(20):
         member.run_attempts()

@@ -20,11 +20,11 @@ POLICIES: list[dict[str, Any]] = [
     {},
     {"concurrency": 1},
     {"batch_max": 3},
-    {"batch_max": 4, "batch_wait_ms": 50},
-    {"breaker_failures": 2, "breaker_open_ms": 100},
+    {"batch_max": 4, "batch_wait": "50ms"},
+    {"breaker_failures": 2, "breaker_open": "100ms"},
     {"order_by": "handler", "concurrency": 1},
 ]
-COALESCING: list[dict[str, Any]] = [{"debounce_ms": 20}, {"throttle_ms": 50}]
+COALESCING: list[dict[str, Any]] = [{"debounce": "20ms"}, {"throttle": "50ms"}]
 
 
 class Schedule:
@@ -44,7 +44,7 @@ class Schedule:
         fitting = [
             each for each in policies if self.cluster.partitions == 1 or "order_by" not in each
         ]
-        return {"concurrency": 3, "retry_count": 1, **self.random.choice(fitting)}
+        return {"concurrency": 3, "max_attempts": 2, **self.random.choice(fitting)}
 
     def run(self) -> None:
         cluster, random = self.cluster, self.random

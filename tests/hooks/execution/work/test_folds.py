@@ -34,7 +34,7 @@ async def test_first_failures_are_forgotten_above_the_floor(autojump_clock: Mock
         cluster = fleet.cluster
         cluster.version = folded_rows.SINCE
         cluster._operations[first_failures.OPERATION] = first_failures.record
-        fleet.add_handler("h", fails_once, retry_for_ms=3_600_000, partitions=2)
+        fleet.add_handler("h", fails_once, retry_for="1h", partitions=2)
         (node,) = await fleet.start("a")
         await until(lambda: node.service.works[0].partitions)
         node.service.works[0].outcomes.retry_times.recorded_age_ms = lambda revision: None

@@ -37,7 +37,7 @@ def add_handler(fleet: Fleet, **options: object) -> None:
         return [put(str(each.key), str(each.revision)) for each in events]
 
     fleet.cluster.version = capacity.SINCE
-    fleet.add_handler("h", body, pattern="t.*", retry_count=0, **options)
+    fleet.add_handler("h", body, pattern="t.*", max_attempts=1, **options)
 
 
 def send(fleet: Fleet, verb: str, key: str) -> int:

@@ -62,7 +62,7 @@ async def test_each_node_lists_the_reasons_of_all(autojump_clock: MockClock) -> 
     """They are warnings without key names, and cost no log entries while they stay the same."""
     async with running_fleet() as fleet:
         fleet.cluster.version = long_waits.SINCE
-        fleet.add_handler("h", misbehaves, on_failure="block", timeout_ms=30_000)
+        fleet.add_handler("h", misbehaves, on_failure="block", timeout="30s")
         nodes = await fleet.start("a", "b")
         await until(lambda: all(node.service.works[0].partitions for node in nodes))
         await trio.sleep(1)

@@ -100,7 +100,7 @@ async def test_the_newest_of_coalesced_events_keeps_its_payload(clock: MockClock
     async with running_fleet(buffered_bytes_max=BUFFER_BYTES) as fleet:
         hook = Hook(ValueError())
         hook.trouble = None
-        declare(fleet, hook.run, partitions=1, debounce_ms=1_000)
+        declare(fleet, hook.run, partitions=1, debounce="1s")
         await start(fleet, "a")
         written = write(fleet, 12, 4, 60_000)
         await fleet.until_done("h")

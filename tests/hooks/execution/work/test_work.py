@@ -87,9 +87,9 @@ class Schedule:
         self.machine = SmallMachine()
         self.machine.do(groups.define, GROUP, "orders.*", PARTITIONS, "earliest", 0)
         self.now_ms = 0
-        self.retry_count = self.random.randrange(3)
-        self.keys = {"retry_count": self.retry_count, **keys}
-        self.coalesces = not {"debounce_ms", "throttle_ms"}.isdisjoint(keys)
+        self.max_attempts = 1 + self.random.randrange(3)
+        self.keys = {"max_attempts": self.max_attempts, **keys}
+        self.coalesces = not {"debounce", "throttle"}.isdisjoint(keys)
         self.members: dict[str, Member] = {}
         self.published: dict[int, str] = {}  # revision -> key
         self.handled: set[int] = set()  # succeeded or out of retries
@@ -324,7 +324,7 @@ class Schedule:
     def _end(self, member: Member, items: Sequence[Item], fails: bool) -> None:
         member.running = [pair for pair in member.running if pair[0] is not items]
         for item in items:
-            is_over = len(items) == 1 and item.attempt > self.retry_count
+            is_over = len(items) == 1 and item.attempt >= self.max_attempts
             if item.state is ItemState.RUNNING and (not fails or is_over):
                 self.handled.add(item.revision)
         member.work.end(items, FAILURE if fails else Succeeded(), self.now_ms, 0.5)
@@ -353,12 +353,12 @@ def test_a_random_schedule_loses_nothing_and_keeps_the_order(seed: int) -> None:
 
 
 SHAPES: list[dict[str, object]] = [
-    {"debounce_ms": 400, "debounce_ms_max": 1_000},
-    {"throttle_ms": 700},
-    {"batch_max": 4, "batch_wait_ms": 300},
-    {"batch_max": 3, "rate_limit_per_key": "20/m"},
-    {"rate_limit": "2/s", "breaker_failures": 2, "breaker_open_ms": 1_000},
-    {"debounce_ms": 100, "rate_limit_per_key": "1/s", "breaker_failures": 1},
+    {"debounce": "400ms", "debounce_max": "1s"},
+    {"throttle": "700ms"},
+    {"batch_max": 4, "batch_wait": "300ms"},
+    {"batch_max": 3, "rate_per_key": "20/m"},
+    {"rate": "2/s", "breaker_failures": 2, "breaker_open": "1s"},
+    {"debounce": "100ms", "rate_per_key": "1/s", "breaker_failures": 1},
 ]
 
 

@@ -26,7 +26,7 @@ filter = 'event.key == "loop"'
 type = "shell"
 start = "earliest"
 max_hops = 17
-retry_count = 0
+max_attempts = 1
 timeout = "30s"
 env = ["TREMULA_ENDPOINTS"]
 command = ["{cluster}", "kv", "put", "loop", "again"]

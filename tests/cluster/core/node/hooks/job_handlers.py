@@ -3,7 +3,7 @@
 from tremula import Effect, HookContext, hook, put
 
 
-@hook("work.*", execution_mode="job", retry_count=5, start="earliest")
+@hook("work.*", execution_mode="job", max_attempts=6, start="earliest")
 async def in_jobs(context: HookContext) -> list[Effect]:
     """Effects are applied once, however often this runs."""
     return [put(f"done/{context.revision}/{context.key}", b"")]

@@ -2,13 +2,13 @@
 
 SETTINGS = """
 [raft]
-election_timeout_min_ms = 600
-election_timeout_max_ms = 1200
+election_timeout_min = "600ms"
+election_timeout_max = "1200ms"
 
 [limits.hooks]
-member_ttl_ms = 3000
-keepalive_ms = 500
-lease_margin_ms = 500
+member_ttl = "3s"
+keepalive = "500ms"
+lease_margin = "500ms"
 
 [hooks]
 modules = ["tests.cluster.core.node.hooks.sample_handlers"]

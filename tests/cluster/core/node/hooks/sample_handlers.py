@@ -42,20 +42,20 @@ def good(context: HookContext) -> None:
     _record(context)
 
 
-@hook("temper.loops", start="earliest", timeout_ms=TIMEOUT_MS, retry_count=0)
+@hook("temper.loops", start="earliest", timeout=f"{TIMEOUT_MS}ms", max_attempts=1)
 def loops(context: HookContext) -> None:
     """Loop forever."""
     while True:
         pass
 
 
-@hook("temper.blocks", start="earliest", timeout_ms=TIMEOUT_MS, retry_count=0)
+@hook("temper.blocks", start="earliest", timeout=f"{TIMEOUT_MS}ms", max_attempts=1)
 async def blocks(context: HookContext) -> None:
     """Block the host's event loop, so that the host stops responding."""
     time.sleep(600)  # noqa: ASYNC251 - that is the point
 
 
-@hook("temper.kills", start="earliest", timeout_ms=TIMEOUT_MS, retry_count=0)
+@hook("temper.kills", start="earliest", timeout=f"{TIMEOUT_MS}ms", max_attempts=1)
 def kills(context: HookContext) -> None:
     """Kill the host process."""
     os.kill(os.getpid(), signal.SIGKILL)

@@ -16,7 +16,7 @@ from tremula.events.publisher import payload
 
 SETTINGS = """
 [limits.hooks]
-watch_poll_ms = 100
+watch_poll = "100ms"
 
 [hooks]
 modules = ["mine"]
@@ -27,7 +27,7 @@ import os
 import trio
 from hooks.registry import HookContext, hook
 
-@hook("work.>", name="worker", start="earliest", timeout_ms=5000, loop="trio")
+@hook("work.>", name="worker", start="earliest", timeout="5s", loop="trio")
 async def worker(context: HookContext) -> None:
     await trio.sleep({takes})
     line = f"{{context.revision}} {edition}\\n".encode()
@@ -155,7 +155,7 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
 
         write_module(tmp_path, "second")
         added = tmp_path / "added"
-        raft = "\n[raft]\nheartbeat_ms = 60\n"
+        raft = "\n[raft]\nheartbeat = '60ms'\n"
         node.file.write_text(good + ADDED.format(path=added) + raft)
         node.send_signal(signal.SIGHUP)
         await logged(cluster, "a", "reloaded changes")
