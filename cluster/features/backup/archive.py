@@ -173,7 +173,7 @@ def manifest_from(values: Any) -> Manifest:
     """Validate a manifest's fields, and ignore those of later releases. Raises ValueError."""
     for field in fields(Manifest):
         value = values.get(field.name) if isinstance(values, dict) else None
-        if type(value).__name__ != field.type or (isinstance(value, int) and value < 0):
+        if type(value) is not field.type or (isinstance(value, int) and value < 0):
             raise ValueError(f"{field.name} is missing or invalid")
     if values["created_ms"] >= 1 << 47:  # the year 6429
         raise ValueError("created_ms is not a time")
