@@ -76,7 +76,9 @@ def packages_of(revision: str) -> Path:
 
 
 def _extract(commit: str) -> Path:
-    packages = ["cluster", "hooks", "pubsub", "simulation", "tremula"]
+    packages = ["cluster", "hooks", "pubsub", "simulation"]
+    listing = ["git", "ls-tree", "--name-only", commit, "tremula"]  # formats 3 to 5 have none
+    packages += subprocess.check_output(listing, cwd=ROOT, text=True).split()
     archive = subprocess.run(["git", "archive", commit, *packages], cwd=ROOT, capture_output=True)
     if archive.returncode:
         raise UnknownCommit(f"commit {commit[:8]} lacks one of {', '.join(packages)}")
