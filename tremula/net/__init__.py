@@ -1,1 +1,1 @@
-"""Outgoing connections: addresses, TCP and TLS."""
+"""Connections: addresses, TCP, TLS, and HTTP for probes and metrics."""

@@ -4,12 +4,15 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http import HTTPStatus
 
+from tremula.lazy_imports import trio
+from tremula.net import http
 from tremula.net.address import parse_address
 from tremula.outbox.drivers import TIMEOUT_S
 from tremula.outbox.errors import OutboxError
 from tremula.outbox.table import Status
+from tremula.outbox.term import log
 
 
 def format_metrics(status: Status, is_active: bool, delivered: int) -> str:
@@ -30,35 +33,37 @@ def format_metrics(status: Status, is_active: bool, delivered: int) -> str:
 @contextmanager
 def serve_metrics(address: str, collect: Callable[[], str]) -> Iterator[None]:
     """Serve the result of `collect` over HTTP. Raises OutboxError for an unusable address."""
-    collecting = threading.Lock()  # scrapes must not use up the database's connections
-
-    class Handler(BaseHTTPRequestHandler):
-        timeout = TIMEOUT_S
-
-        def do_GET(self) -> None:
-            try:
-                with collecting:
-                    body = collect().encode()
-            except OutboxError:
-                return self.send_error(503, "The database is unavailable; see the relay's log")
-            self.send_response(200)
-            self.send_header("Content-Type", "text/plain; version=0.0.4")
-            self.end_headers()
-            self.wfile.write(body)
-
-        def log_message(self, *_: object) -> None:
-            pass
-
-    class Server(ThreadingHTTPServer):
-        address_family = socket.AF_INET6 if address.startswith("[") else socket.AF_INET
-
+    is_v6 = address.startswith("[")
+    family = socket.AF_INET6 if is_v6 else socket.AF_INET
     try:
-        server = Server(parse_address(address), Handler)
+        port = socket.create_server(parse_address(address), family=family, dualstack_ipv6=is_v6)
     except (OSError, ValueError) as error:
         raise OutboxError(f"cannot serve metrics at {address}: {error}") from None
-    with server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+    stop = threading.Event()
+    thread = threading.Thread(target=trio.run, args=(_serve, port, collect, stop), daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+async def _serve(port: socket.socket, collect: Callable[[], str], stop: threading.Event) -> None:
+    collecting = trio.CapacityLimiter(1)  # scrapes must not use up the database's connections
+
+    async def respond(method: str, path: str) -> http.Response:
         try:
-            yield
-        finally:
-            server.shutdown()
+            text = await trio.to_thread.run_sync(
+                collect, limiter=collecting, abandon_on_cancel=True
+            )
+        except Exception as error:  # one failed scrape must not end the server
+            log.warning("cannot collect the metrics: %s", error)
+            return http.probe_response("the database is unavailable; see the relay's log")
+        return http.Response(HTTPStatus.OK, text.encode(), http.METRICS)
+
+    listener = trio.SocketListener(trio.socket.from_stdlib_socket(port))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(http.serve, [listener], respond, TIMEOUT_S)
+        await trio.to_thread.run_sync(stop.wait, abandon_on_cancel=True)
+        nursery.cancel_scope.cancel()

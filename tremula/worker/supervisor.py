@@ -28,6 +28,7 @@ from tremula.client.api.jobs.work.async_slots import AsyncLimit
 from tremula.client.api.jobs.work.worker import Work
 from tremula.errors import TremulaError
 from tremula.jobs.definition import with_keep
+from tremula.net import http
 from tremula.runtime import project
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.plans import describe_plans
@@ -42,13 +43,13 @@ from tremula.runtime.tasks.callables import errors_in
 from tremula.runtime.tasks.tracing import has_sdk
 from tremula.tracing.export import exporting
 from tremula.worker.executor import ProcessExecutor, WorkerPool
-from tremula.worker.health import serve_health
 from tremula.worker.hook_versions import HookVersions
 from tremula.worker.log_thread import log_in_thread
 from tremula.worker.program import CodeDetails, WorkerProgram
 from tremula.worker.restarts import JOBS, end_dead_workers, open_record
 from tremula.worker.source_watch import SourceWatch
 
+HEALTH_REQUEST_S_MAX: Final = 2.0
 WATCH_INTERVAL_S: Final = 0.5
 REAP_DELAY_S: Final = 0.05  # in which a task that waits for the process gets its status
 SLOW_LOAD_S: Final = 10.0
@@ -140,7 +141,7 @@ class _Supervisor:
         if self._record is not None:
             self._nursery.start_soon(end_dead_workers, self._record, self._program)
         if self._settings.health is not None:
-            await self._nursery.start(serve_health, self._settings.health, self._problem)
+            await self._start_health_check(*self._settings.health)
         try:
             async with trio.open_nursery() as working:
                 with self._loading:
@@ -303,6 +304,18 @@ class _Supervisor:
     def _deployment(self, template: Template) -> Deployment:
         name = blake2b(repr(self._program.identity).encode(), digest_size=8).hexdigest()
         return Deployment(name, sorted(template.routes))
+
+    async def _start_health_check(self, host: str, port: int) -> None:
+        """Serve the health check in the supervisor's own loop, so that a hang shows too."""
+
+        async def respond(method: str, path: str) -> http.Response:
+            return http.probe_response(None if path == "/live" else self._problem())
+
+        try:
+            listeners = await trio.open_tcp_listeners(port, host=host)
+        except OSError as error:
+            raise WorkerError(f"cannot serve the health check at {host}:{port}: {error}") from None
+        self._nursery.start_soon(http.serve, listeners, respond, HEALTH_REQUEST_S_MAX)
 
     def _problem(self) -> str | None:
         """Return why the worker cannot take jobs or events, or None."""

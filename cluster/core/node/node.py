@@ -220,9 +220,7 @@ class Node:
         async with trio.open_nursery() as nursery:
             http_tls = None if listen.http.is_loopback else self.credentials.probes
             refusal = None if http_tls is None else self.certificates.refusal
-            pages = HttpPages(
-                self.metrics, live=lambda: None, ready=self.readiness_problem, refusal=refusal
-            )
+            pages = HttpPages(self.metrics, ready=self.readiness_problem, refusal=refusal)
             with attribute_errors_to("listen", "http"):
                 http = await self.ports.network.serve(
                     listen.http.host, listen.http.port, http_tls, pages.serve, nursery

@@ -10,8 +10,9 @@ import trio
 
 from cluster.core.metrics.registry import NodeMetrics
 from cluster.core.net.network import TcpNetwork
-from cluster.core.node.http import REQUEST_BYTES_MAX, HttpPages
+from cluster.core.node.http import HttpPages
 from tests.cluster.certificates import CertificateAuthority
+from tremula.net.http import REQUEST_BYTES_MAX
 from tremula.net.tls import server_context
 
 
@@ -49,7 +50,7 @@ async def _serving(tls: ssl.SSLContext | None = None) -> AsyncIterator[Server]:
         metrics = NodeMetrics()
         server = Server(0, metrics)
         refusal = None if tls is None else lambda subject: None
-        pages = HttpPages(metrics, live=lambda: None, ready=lambda: server.problem, refusal=refusal)
+        pages = HttpPages(metrics, ready=lambda: server.problem, refusal=refusal)
         network = TcpNetwork(nursery)
         listener = await network.serve("127.0.0.1", 0, tls, pages.serve, nursery)
         server.port = listener.port
@@ -158,7 +159,7 @@ async def test_silent_caller_is_cut_off(autojump_clock: trio.testing.MockClock) 
             pass
 
     metrics = NodeMetrics()
-    pages = HttpPages(metrics, live=lambda: None, ready=lambda: None)
+    pages = HttpPages(metrics, ready=lambda: None, refusal=None)
     await pages.serve(Silent())  # type: ignore[arg-type]
     labels = {"port": "http", "reason": "slow"}
     assert metrics.registry.get_sample_value("tremula_strangers_total", labels) == 1
