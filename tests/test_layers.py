@@ -55,7 +55,7 @@ IO_MODULES = {
     "hooks/attempts": "runner",
     "hooks/conditions": "evaluator worker_main",
     "hooks/control": "backtest explain waiters waiting",
-    "hooks/execution": "file_watch generation runtime service",
+    "hooks/execution": "generation hook_files runtime service",
     "hooks/execution/membership": (
         "checkpoints handovers lanes registration resumption session wait_reports"
     ),
@@ -69,7 +69,7 @@ IO_MODULES = {
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
     "hooks/workers": "runner service survivors",
-    "tremula": "clocks lazy_imports pytest_plugin",
+    "tremula": "clocks file_watch lazy_imports pytest_plugin",
     "tremula/records": "tuples",  # converts UUIDs
     "tremula/runtime/api": "context decorators key_reader",
     "tremula/runtime/loading": "saved_code saved_imports worker_modules",

@@ -28,7 +28,7 @@ from hooks.configuration.discovery import read_directory
 from hooks.configuration.schedules import DeclaredSchedule
 from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.configuration.terms import Problem
-from hooks.execution import file_watch
+from hooks.execution import hook_files
 from hooks.execution.service import HookService
 from hooks.handlers.file_runner import FileRunner
 from hooks.handlers.file_updater import RunBlocking
@@ -126,7 +126,7 @@ class Generation:
             predecessor=predecessor._files if predecessor else None,
         )
         self.directory_path = config.directory if config.enabled else None
-        self.directory_stamps = file_watch.stamps((), self.directory_path)  # before it is read
+        self.directory_stamps = hook_files.stamps((), self.directory_path)  # before it is read
         self._directory = read_directory(self.directory_path, limits)
         self._lazy_host: PythonRunner | None = (
             None  # for webhooks that are added to the cluster later

@@ -1,17 +1,16 @@
 """Reload TLS files when they change, and keep the previous ones while the new ones are unusable.
 
-Nodes, gateways and clients all use this. Files are compared by `stat`, which follows symbolic
-links, so writing in place, renaming, and Kubernetes' swap of a linked directory are all noticed.
+Nodes, gateways and clients all use this.
 """
 
 import logging
 import ssl
-import stat
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import monotonic
 from typing import Any, Final, Generic, TypeVar
 
+from tremula.file_watch import Stamps, read_stamps
 from tremula.net.identity import CertificateError
 
 T = TypeVar("T")
@@ -30,7 +29,7 @@ class Reloader(Generic[T]):
         self._files = files
         self._load = load
         self._stamps = self._read_stamps()
-        self._can_reload = None not in self._stamps  # a pipe can be read only once
+        self._can_reload = not _irregular(self._stamps)  # a pipe can be read only once
         self._retry_at = 0.0
         self.value = load(None)
         self.problem: str | None = None  # why the files on disk are not in use
@@ -44,8 +43,8 @@ class Reloader(Generic[T]):
         """Load the files. Return whether there is a new value or a new problem to report."""
         stamps, value, problem = self._read_stamps(), self.value, None
         try:
-            if None in stamps:
-                raise CertificateError(self._files[stamps.index(None)], "is missing or not a file")
+            if irregular := _irregular(stamps):
+                raise CertificateError(Path(irregular[0]), "is missing or not a file")
             value = self._load(value)
         except (CertificateError, OSError) as error:
             problem = str(error)
@@ -68,8 +67,8 @@ class Reloader(Generic[T]):
                 )
         return self.value
 
-    def _read_stamps(self) -> list[tuple[int, ...] | None]:
-        return [_stamp(file) for file in self._files]
+    def _read_stamps(self) -> Stamps:
+        return read_stamps(self._files, with_status=True)
 
 
 class ReloadingContext(ssl.SSLContext):
@@ -112,10 +111,5 @@ class ReloadingContext(ssl.SSLContext):
         super().__setattr__(name, value)
 
 
-def _stamp(file: Path) -> tuple[int, ...] | None:
-    try:
-        found = file.stat()
-    except OSError:
-        return None
-    is_file = stat.S_ISREG(found.st_mode)
-    return (found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns) if is_file else None
+def _irregular(stamps: Stamps) -> list[str]:
+    return [path for path, stamp in stamps.items() if stamp is None or not stamp.is_regular]

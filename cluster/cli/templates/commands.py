@@ -28,7 +28,7 @@ from cluster.core.config.validate import read_handlers
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.handlers import parse_handler
-from hooks.execution import file_watch
+from hooks.execution import hook_files
 from hooks.handlers.file_updater import (
     CommandError,
     FileUpdater,
@@ -41,6 +41,7 @@ from hooks.templates import sandbox
 from hooks.templates.store import RenderError, Store
 from tremula.client import Client
 from tremula.errors import TremulaError, Unauthorized
+from tremula.file_watch import FileWatch
 
 RETRY_FIRST_S: Final = 1.0
 RETRY_S_MAX: Final = 10.0
@@ -191,18 +192,16 @@ class _Watcher:
                     scope.cancel()
 
     async def follow_edits(self, template: str, *, task_status: trio.TaskStatus[None]) -> None:
-        """Render again when the template files have changed, and then stayed the same for one
-        poll, so that a file is not read while it is being written."""
-        read_stamps = partial(file_watch.stamps, (), None, [template])
-        rendered = previous = await trio.to_thread.run_sync(read_stamps)
+        """Render again when the template files have changed."""
+        read_stamps = partial(hook_files.stamps, (), None, [template])
+        watch = FileWatch(await trio.to_thread.run_sync(read_stamps))
         task_status.started()
         while True:
             await trio.sleep(DEFAULT_LIMITS.watch_poll_ms / 1000)
             stamps = await trio.to_thread.run_sync(read_stamps)
-            if stamps == previous and stamps != rendered:
-                rendered = stamps
+            if watch.has_settled_change(stamps):
+                watch.known = dict(stamps)
                 self._store.changed.set()
-            previous = stamps
 
     async def _update(self, is_quiet: bool) -> None:
         _, written, reloaded = await self._updater.update(self._file, lambda *command: None)

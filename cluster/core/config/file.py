@@ -30,6 +30,7 @@ from hooks.configuration.tables import TableReader, resolve_paths
 from hooks.configuration.terms import Path, Problem
 from hooks.configuration.toml_files import UnreadableFile, line_of, read_text, read_toml
 from tremula.events.topics import closest
+from tremula.file_watch import Stamps, read_stamps
 from tremula.runtime import project
 
 ENVIRONMENT_PREFIX = "TREMULA__"
@@ -69,7 +70,7 @@ def load(
     if problems or hooks is None:
         raise ConfigError(tuple(sources.locate(problem) for problem in problems))
     warnings = tuple(str(sources.locate(problem)) for problem in relation_warnings(sections))
-    config = NodeConfig(**sections, hooks=hooks, warnings=warnings, modified_ns=sources.modified_ns)
+    config = NodeConfig(**sections, hooks=hooks, warnings=warnings, stamps=sources.stamps)
     return _resolve_paths(config, path, sources)
 
 
@@ -85,9 +86,9 @@ def located(
 
 def _tables(path: FilePath, text: str | None = None) -> tuple[dict[str, Any], _KeySources]:
     """Return the sections of a file and of the file that it includes."""
-    modified_ns = _modified_ns(path)
+    stamps = read_stamps([path.absolute()])
     table, lines = _read(path, text)
-    sources = _KeySources(path, lines, modified_ns)
+    sources = _KeySources(path, lines, stamps)
     if (name := table.pop("include", None)) is None:
         return table, sources
     if not isinstance(name, str):
@@ -97,19 +98,12 @@ def _tables(path: FilePath, text: str | None = None) -> tuple[dict[str, Any], _K
         problem = Problem(("include",), f"there is no file {included}")
         raise ConfigError((sources.locate(problem),))
     sources.included = included
-    sources.modified_ns |= _modified_ns(included)
+    sources.stamps |= read_stamps([included])
     more, lines = _read(included)
     if twice := [Problem((each,), f"is also defined in {name}") for each in more if each in table]:
         raise ConfigError(tuple(sources.locate(problem) for problem in twice))
     sources.included_lines = lines
     return {**table, **more}, sources
-
-
-def _modified_ns(path: FilePath) -> dict[str, int]:
-    try:
-        return {str(path.absolute()): path.stat().st_mtime_ns}
-    except OSError:
-        return {}  # reading it reports the error
 
 
 def _read(path: FilePath, text: str | None = None) -> tuple[dict[str, Any], dict[Path, int]]:
@@ -122,8 +116,8 @@ def _read(path: FilePath, text: str | None = None) -> tuple[dict[str, Any], dict
 class _KeySources:
     """Maps each key to its source: a line of a file, or an environment variable."""
 
-    def __init__(self, file: FilePath, lines: dict[Path, int], modified_ns: dict[str, int]) -> None:
-        self.modified_ns = modified_ns  # see `NodeConfig`
+    def __init__(self, file: FilePath, lines: dict[Path, int], stamps: Stamps) -> None:
+        self.stamps = dict(stamps)  # see `NodeConfig`
         self._file = file
         self._lines = lines
         self.included: FilePath | None = None
@@ -194,7 +188,7 @@ def _schemas(table: dict[str, Any], sources: _KeySources) -> Iterator[Problem]:
             continue
         file, key = sources.folder_of("hooks") / name, ("hooks", "veto", number, "schema")
         rule["schema"] = {}
-        sources.modified_ns |= _modified_ns(file)
+        sources.stamps |= read_stamps([file])
         try:
             rule["schema"] = json.loads(read_text(file))
             sources.schemas.append(str(file))

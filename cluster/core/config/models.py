@@ -28,6 +28,7 @@ from hooks.configuration.parsers import (
 )
 from hooks.configuration.sections import HooksConfig, WebhookRules
 from hooks.configuration.tables import TableReader, keys_of, parser, required, setting, table
+from tremula.file_watch import Stamps
 from tremula.net.address import Address
 
 _NETWORKS: Final = keys_of(WebhookRules)["open_networks"].parser
@@ -245,8 +246,7 @@ class NodeConfig:
     file: Path | None = None  # the configuration file, if there is one to reload
     included: Path | None = None  # the file that it includes
     warnings: tuple[str, ...] = ()  # settings that are valid but have no effect
-    # The modification time of each file just before it was read, by absolute path.
-    modified_ns: dict[str, int] = field(default_factory=dict, compare=False)
+    stamps: Stamps = field(default_factory=dict, compare=False)  # from before each file was read
 
     @property
     def etcd_port(self) -> EtcdSettings | None:

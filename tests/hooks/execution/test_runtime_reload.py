@@ -9,7 +9,7 @@ import trio
 
 from hooks.configuration.config import parse_hooks
 from hooks.configuration.sections import HooksConfig
-from hooks.execution import file_watch
+from hooks.execution import hook_files
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.limits import HookLimits
@@ -148,21 +148,21 @@ def test_changes_are_detected_by_stamp_and_confirmed_by_contents(tmp_path: Path)
     first, second = tmp_path / "first.py", tmp_path / "second.toml"
     first.write_text("1")
     (tmp_path / "notes.txt").write_text("none of ours")
-    before = file_watch.stamps([], str(tmp_path))
+    before = hook_files.stamps([], str(tmp_path))
     assert list(before) == [str(first)]
-    contents = file_watch.content_digests(before)
+    contents = hook_files.content_digests(before)
     os.utime(first, ns=(1, 1))
-    touched = file_watch.stamps([], str(tmp_path))
+    touched = hook_files.stamps([], str(tmp_path))
     assert touched != before
-    assert file_watch.content_digests(touched) == contents
+    assert hook_files.content_digests(touched) == contents
     second.write_text("2")
-    assert list(file_watch.stamps([], str(tmp_path))) == [str(first), str(second)]
+    assert list(hook_files.stamps([], str(tmp_path))) == [str(first), str(second)]
     first.write_text("3")
-    assert file_watch.content_digests(before) != contents
+    assert hook_files.content_digests(before) != contents
     first.unlink()
-    assert file_watch.content_digests([str(first)]) == {str(first): None}
-    gone = file_watch.stamps([str(first)], None)
-    assert gone[str(first)] == file_watch.Stamp()
+    assert hook_files.content_digests([str(first)]) == {str(first): None}
+    gone = hook_files.stamps([str(first)], None)
+    assert gone[str(first)] is None
 
 
 @pytest.mark.slow

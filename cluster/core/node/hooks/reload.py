@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import trio
 
@@ -24,26 +24,13 @@ from cluster.core.system.logs import NodeLog
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.terms import Problem
-from hooks.execution import file_watch
-from hooks.execution.file_watch import Stamp
+from hooks.execution import hook_files
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.handlers.host import HostNotStarted
-from tremula.runtime.supervisor.source_files import (
-    RewriteCounter,
-    has_changed_since,
-    remove_bytecode,
-)
+from tremula.file_watch import FileWatch, Stamps, differing, remove_bytecode
 
 SECTIONS: Final = ("node", "cluster", "listen", "tls", "raft", "limits", "log")
 """The sections of the configuration file that take effect only at the next start."""
-_UNKNOWN: Final = Stamp(inode=-1)  # differs from the stamp of any file
-
-
-class _Files(NamedTuple):
-    """The state of the watched files at the last check."""
-
-    stamps: Mapping[str, Stamp]
-    contents: Mapping[str, bytes | None]
 
 
 class HookReload:
@@ -71,8 +58,7 @@ class HookReload:
         self._log = log
         self._runtime = runtime
         self._requested = trio.Event()
-        self._known = _Files({}, {})
-        self._rewrites = RewriteCounter()
+        self._watch = FileWatch()
         self._started_ns = started_ms * 1_000_000
 
     def request_reload(self) -> None:
@@ -83,56 +69,44 @@ class HookReload:
         """Watch for changes and reload, until cancelled."""
         if self._config.file is None or self._runtime.is_inline:
             return  # the hooks did not come from a file
-        before = dict(self._runtime.newest.directory_stamps)
-        for path, stamp in (await self._stat_files()).items():
-            if path in self._config.modified_ns:
-                before[path] = stamp._replace(changed_ns=self._config.modified_ns[path])
-        self._known = await self._loaded(before, self._started_ns)
+        before = {**self._runtime.newest.directory_stamps, **self._config.stamps}
+        loaded = await self._loaded(before, self._started_ns)
         while True:
             await self._wait()
             stamps = await self._stat_files()
             contents = await self._read(stamps)
-            if contents == self._known.contents:
-                self._known = _Files(stamps, contents)
+            if contents == loaded:
+                self._watch.known = dict(stamps)
                 self._log.info("reload: nothing has changed")
                 continue
-            changed = _differing(self._known.contents, contents)
-            await self._blocking(remove_bytecode, map(Path, changed))
+            changed = differing(loaded, contents)
+            await self._blocking(remove_bytecode, changed)
             began_ns = time.time_ns()
             previous = self._runtime.newest
             is_loaded = await self._reload(changed, reporting)
             if self._runtime.newest is not previous:
                 stamps = {**self._runtime.newest.directory_stamps, **stamps}
-            self._known = await self._loaded(stamps, began_ns)
+            loaded = await self._loaded(stamps, began_ns)
             if not is_loaded:
                 # A rejected configuration may name a file that is not watched yet. Forget the
                 # contents, so that a reload after that file is fixed is not skipped as unchanged.
-                self._known = self._known._replace(contents={})
+                loaded = {}
 
-    async def _loaded(self, before: Mapping[str, Stamp], began_ns: int) -> _Files:
-        """Return the files as a load has read them, given the stamps from before that load.
+    async def _loaded(self, before: Stamps, began_ns: int) -> Mapping[str, bytes | None]:
+        """Return the digests of what a load has read, given the stamps from before that load.
 
         A file that was added, changed or removed meanwhile is unknown, and causes another load.
         """
-        stamps = dict(await self._stat_files())
-        contents = dict(await self._read(stamps))
-        changed = await self._blocking(_changed_files, stamps, before, began_ns)
-        for path in changed:
-            if self._rewrites.is_generated(Path(path)):
-                self._log.warning("ignoring a file that changes during each load", file=path)
-            else:
-                stamps[path] = _UNKNOWN
-                contents[path] = b""
-        self._rewrites.end_load(map(Path, changed))
-        return _Files(stamps, contents)
+        self._watch.begin_load(before, began_ns)
+        stamps = await self._stat_files()
+        contents = await self._read(stamps)
+        for path in await self._blocking(self._watch.end_load, stamps):
+            self._log.warning("ignoring a file that changes during each load", file=path)
+        return {**contents, **dict.fromkeys(self._watch.changed(stamps), b"")}
 
     async def _wait(self) -> None:
-        """Wait for a request, or until files have changed and are the same in two checks in a row.
-
-        This avoids a reload in the middle of writing several files, or one file in pieces.
-        """
+        """Wait for a request, or until files have changed and are no longer being written."""
         pause_s = self._config.limits.hooks.watch_poll_ms / 1000
-        last: Mapping[str, Stamp] = self._known.stamps
         while True:
             timeout = pause_s if self._runtime.config.watch_files else float("inf")
             with trio.move_on_after(timeout):
@@ -140,12 +114,10 @@ class HookReload:
             if self._requested.is_set():
                 self._requested = trio.Event()
                 return
-            stamps = await self._stat_files()
-            if stamps == last and stamps != self._known.stamps:
+            if self._watch.has_settled_change(await self._stat_files()):
                 return
-            last = stamps
 
-    async def _stat_files(self) -> Mapping[str, Stamp]:
+    async def _stat_files(self) -> Stamps:
         runtime = self._runtime
         config = self._config
         own = [str(file) for file in (config.file, config.included) if file is not None]
@@ -154,14 +126,14 @@ class HookReload:
             for handler in _definitions(runtime).values()
             if isinstance(handler.settings, FileSettings) and handler.settings.template
         ]
-        stamps = await self._blocking(file_watch.stamps, own, None, templates)
+        stamps = dict(await self._blocking(hook_files.stamps, own, None, templates))
         for each in runtime.watched:
             files = [*each.config.schemas, *(each.host.code.files if each.host else ())]
-            stamps |= await self._blocking(file_watch.stamps, files, each.directory_path)
+            stamps |= await self._blocking(hook_files.stamps, files, each.directory_path)
         return stamps
 
     async def _read(self, paths: Iterable[str]) -> Mapping[str, bytes | None]:
-        return await self._blocking(file_watch.content_digests, list(paths))
+        return await self._blocking(hook_files.content_digests, list(paths))
 
     async def _reload(self, files: list[str], reporting: NodeReporter) -> bool:
         """Load the current files or report why that failed. Return whether they were loaded."""
@@ -219,12 +191,6 @@ class HookReload:
         ]
 
 
-def _changed_files(paths: Iterable[str], before: Mapping[str, Stamp], began_ns: int) -> list[str]:
-    """Return the files that differ from their earlier stamp, or lack one and are newer."""
-    new = [path for path in paths if path not in before and has_changed_since(Path(path), began_ns)]
-    return new + _differing(before, file_watch.stamps(before, None))
-
-
 def _definitions(runtime: HookRuntime) -> dict[str, HandlerDefinition]:
     service = runtime.service
     return {} if service is None else {each.name: each for each in service.handlers}
@@ -234,8 +200,4 @@ def _changed(noun: str, before: Mapping[str, object], after: Mapping[str, object
     """Describe each definition that a reload added, changed or removed."""
     verbs = dict.fromkeys(before, "removed")
     verbs |= {name: "changed" if name in before else "added" for name in after}
-    return [f"{noun} {name} {verbs[name]}" for name in _differing(before, after)]
-
-
-def _differing(before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
-    return [name for name in sorted({*before, *after}) if before.get(name) != after.get(name)]
+    return [f"{noun} {name} {verbs[name]}" for name in differing(before, after)]

@@ -423,7 +423,7 @@ def test_line_of_every_key_is_a_line_that_has_it(
 
 def test_sections_of_the_models_and_of_the_result_agree() -> None:
     """No section is parsed and then left out of the result."""
-    assert [*SECTIONS, "folder", "file", "included", "warnings", "modified_ns"] == [
+    assert [*SECTIONS, "folder", "file", "included", "warnings", "stamps"] == [
         field.name for field in fields(NodeConfig)
     ]
 

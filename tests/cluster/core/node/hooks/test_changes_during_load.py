@@ -20,7 +20,7 @@ from tests.harness.waiting import until
 from tests.hooks.execution.runtimes import LIMITS, running
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import ListLog
-from tremula.runtime.supervisor.source_files import REWRITES_MAX
+from tremula.file_watch import REWRITES_MAX
 
 pytestmark = pytest.mark.slow
 

@@ -1,4 +1,4 @@
-"""Detect changes to the files that define a node's hooks.
+"""List the files that define a node's hooks, to watch them.
 
 These functions block on file I/O, so call them outside the event loop.
 """
@@ -8,26 +8,17 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from hooks.templates.store import INCLUDE_SUFFIXES
+from tremula.file_watch import Stamps, read_stamps
 
 _SUFFIXES: Final = (".py", ".toml")
 _FILES_MAX: Final = 2_000  # per directory; one with nearly this many is not loaded at all
 _FOLDERS_MAX: Final = 100  # per template, which may be at the top of a large tree such as /etc
 
 
-class Stamp(NamedTuple):
-    """A file's metadata. All fields are 0 if the file does not exist."""
-
-    inode: int = 0
-    size_bytes: int = 0
-    changed_ns: int = 0
-
-
-def stamps(
-    files: Iterable[str], directory: str | None, templates: Iterable[str] = ()
-) -> dict[str, Stamp]:
+def stamps(files: Iterable[str], directory: str | None, templates: Iterable[str] = ()) -> Stamps:
     """Return the stamps of `files`, the hook files in `directory`, and `templates` with the
     files that they can include, by path."""
     paths = dict.fromkeys(files)
@@ -37,7 +28,7 @@ def stamps(
         paths[template] = None
         for folder in _folders(os.path.dirname(template)):
             paths |= dict.fromkeys(_listed(folder, INCLUDE_SUFFIXES))
-    return {path: _stamp(path) for path in sorted(paths)}
+    return read_stamps(sorted(paths))
 
 
 def content_digests(paths: Iterable[str]) -> Mapping[str, bytes | None]:
@@ -64,14 +55,6 @@ def _listed(directory: str, suffixes: tuple[str, ...]) -> list[str]:
         return []
     wanted = [name for name in names if name.endswith(suffixes) and not name.startswith(".")]
     return [os.path.join(directory, name) for name in wanted[:_FILES_MAX]]
-
-
-def _stamp(path: str) -> Stamp:
-    try:
-        found = os.stat(path)
-    except OSError:
-        return Stamp()
-    return Stamp(found.st_ino, found.st_size, found.st_mtime_ns)
 
 
 def _digest(path: str) -> bytes | None:
