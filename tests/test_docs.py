@@ -19,7 +19,6 @@ import pytest
 import tremula.outbox
 import tremula.testing
 from cluster import __version__
-from cluster.gateway.pages.manual import render
 from docs.tools import generate, python_reference
 from tests.harness.cli_node import run
 from tests.harness.growing_files import complete_lines
@@ -56,7 +55,6 @@ RELEASED_PAGES = {
         tracing-fails upgrade waiting-jobs""",
 }
 RELEASED = [f"{part}/{name}" for part, names in RELEASED_PAGES.items() for name in names.split()]
-MOVED = {"guides/upgrading-older.md"}  # These only link to their successor.
 
 # Terms that the glossary must define.
 TERMS = """
@@ -275,16 +273,13 @@ def test_the_index_lists_every_page() -> None:
         # These have their own indexes.
         if page not in DECISIONS and page.parent.name not in ("runbooks", "python")
     }
-    assert pages - set(_LINK.findall((DOCS / "README.md").read_text())) == {"README.md", *MOVED}
+    assert pages - set(_LINK.findall((DOCS / "README.md").read_text())) == {"README.md"}
 
 
 def test_pages_that_a_release_refers_to_still_open() -> None:
-    """They are in the checkout, in `cluster docs` and in the dashboard's manual."""
+    """They are in the checkout and in `cluster docs`."""
     for name in RELEASED:
         assert run("docs", f"docs/{name}.md").out == (DOCS / f"{name}.md").read_text()
-    for page in MOVED:
-        (link,) = _LINK.findall((DOCS / page).read_text())
-        assert f'<a href="{link}">' in render(page.removesuffix(".md")).decode()
 
 
 def test_no_install_command_needs_pypi() -> None:

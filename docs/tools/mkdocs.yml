@@ -7,7 +7,6 @@ exclude_docs: |
   __pycache__/
 not_in_nav: |
   /adr/0*.md
-  /guides/upgrading-older.md
 hooks: [repository_links.py]
 plugins:
   - search
@@ -163,7 +162,6 @@ nav:
           - reference/erasure.md
           - reference/forwarding.md
           - reference/tracing.md
-          - reference/upgrade-notes.md
           - reference/metrics.md
   - Runbooks:
       - guides/troubleshooting.md
