@@ -62,7 +62,7 @@ def _request(row: Request, schemas: dict[Any, Schema]) -> Iterator[str]:
         lines.append("- For the handlers of workers: `handlers.manage:NAME`.")
     if row.is_operation:
         effect = " It may be an effect." if row.effect else ""
-        lines.append(f"- Log operation since entry version {row.since}.{effect}")
+        lines.append(f"- Log operation.{effect}")
     elif row.kind is Kind.ACTION:
         lines.append("- Not safe to retry after an unknown outcome.")
     yield "\n".join(lines)
