@@ -75,7 +75,7 @@ async def tremula(scenario: str, folder: Path) -> AsyncIterator[System]:
     await trio.Path(folder / "counting.py").write_text(HOOK.replace("OPTIONS", options))
 
     async def call(key: str) -> None:
-        await client.call("count", WORK_S, key=key, timeout_ms=1000 * CALL_TIMEOUT_S)
+        await client.call("count", WORK_S, key=key, timeout=f"{1000 * CALL_TIMEOUT_S}ms")
 
     async def start_worker(nodes: list[str]) -> WorkerProcess:
         endpoints = ",".join(str(cluster.endpoint(name)) for name in nodes)

@@ -239,7 +239,7 @@ async def served_rate(client: TrioClient, handler: str, keys: int, arrivals_per_
 
     async def call(key: str) -> None:
         with suppress(CallExpired):
-            await client.call(handler, key=key, timeout_ms=1_000 * CALL_TIMEOUT_S)
+            await client.call(handler, key=key, timeout=f"{1_000 * CALL_TIMEOUT_S}ms")
             served_s.append(trio.current_time() - began)
 
     async with trio.open_nursery() as nursery:

@@ -204,7 +204,7 @@ async def lock_handover(trial: Trial) -> None:
 
 async def delayed_job(trial: Trial) -> None:
     trial.began += DELAY_MS / 1000
-    await (await trial.client.submit("q", "empty", delay_ms=DELAY_MS)).wait()
+    await (await trial.client.submit("q", "empty", delay=f"{DELAY_MS}ms")).wait()
 
 
 class Row(NamedTuple):

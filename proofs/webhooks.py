@@ -29,8 +29,8 @@ from proofs.reporting.outcome import Check, Outcome
 from tests.harness.processes import RealCluster
 from tests.harness.servers.endpoints import SETTINGS, for_each, number_of, serve_endpoints, url_of
 from tests.harness.waiting import until
-from tremula.client import Client
-from tremula.client.effects import publish
+from tremula.client import TrioClient
+from tremula.effects import publish
 
 KEYS: Final = ("a", "b", "a")  # of an endpoint's first events
 BUSY_ENDPOINTS: Final = 5
@@ -153,7 +153,7 @@ class _Run:
     """The two parts of the proof, which add their results to `outcome`."""
 
     cluster: RealCluster
-    client: Client
+    client: TrioClient
     options: Options
     bars: Bars
     outcome: Outcome

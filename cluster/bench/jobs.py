@@ -55,7 +55,7 @@ class _Workers:
 async def run_jobs(plan: BenchPlan, clients: list[TrioClient]) -> Result:
     """Run a job workload on a temporary queue."""
     queue = clients[0].queue(f"bench-{token_hex(4)}")
-    await queue.define(keep_ms=0)
+    await queue.define(keep="0s")
     try:
         measures = {SUBMIT: _submit, WORK: _work, BOTH: _work, START: _measure_start_latency}
         return await measures[plan.workload](plan, clients, queue)

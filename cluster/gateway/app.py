@@ -31,6 +31,7 @@ from cluster.gateway.webhooks.incoming import Receiver
 from tremula.client.api.requesting import join_pages
 from tremula.errors import ConnectionLost, TremulaError
 from tremula.events.topics import did_you_mean
+from tremula.values.units import as_duration
 
 _ROW_BYTES = 256  # an estimate, by which a long list is encoded in a thread
 
@@ -154,7 +155,9 @@ async def _handle(route: Route, call: RouteCall) -> Response:
         given = dict(zip(route.request.argument_names, arguments, strict=False))
         rows = await join_pages(call.client.request, route.handler, **given)
         return await call.convert(len(rows) * _ROW_BYTES, json_response, rows)
-    result = await call.client.request(route.handler, arguments, timeout_ms=route.timeout_ms)
+    result = await call.client.request(
+        route.handler, arguments, timeout=as_duration(route.timeout_ms)
+    )
     if route.row_type is route.request.result:
         result = dict(zip(route.row_type._fields, result, strict=False))
     elif route.row_type is not None:

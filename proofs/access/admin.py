@@ -15,7 +15,7 @@ async def open_admin_client(cluster: RealCluster) -> AsyncIterator[TrioClient]:
     """Create the cluster's first token, and open a client with it."""
     async with cluster.client() as anonymous:
         admin = await anonymous.tokens.create("admin", ["admin"])
-    options = ClientOptions(token=admin["token"], timeout_ms=90_000)
+    options = ClientOptions(token=admin["token"], timeout="90s")
     endpoints = [cluster.endpoint(each) for each in cluster.nodes]
     async with open_trio_client(endpoints, options=options) as client:
         yield client

@@ -55,7 +55,7 @@ async def consume(settings: dict[str, Any]) -> None:
     ttl_ms = settings["ttl_ms"]
     async with client_from_settings(settings) as client:
         group = client.group(settings["group"])
-        async with group.consume(settings["member"], ttl_ms=ttl_ms) as deliveries:
+        async with group.consume(settings["member"], ttl=f"{ttl_ms}ms") as deliveries:
             async for delivery in deliveries:
                 now = time.monotonic_ns()
                 line = (

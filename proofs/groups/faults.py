@@ -128,7 +128,7 @@ class Faults:
 
         async def check() -> bool:
             try:
-                found = await self.client.group(group).describe(timeout_ms=REQUEST_TIMEOUT_MS)
+                found = await self.client.group(group).describe(timeout=f"{REQUEST_TIMEOUT_MS}ms")
             except TremulaError:
                 return False
             leases = (found["competing"] or {}).get("leases", [])

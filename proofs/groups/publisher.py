@@ -41,7 +41,7 @@ class Publisher:
                 if self._per_second is not None:
                     await trio.sleep_until(began + sent / self._per_second)
                 sent_at = trio.current_time()
-                _, count = await self._client.publish_batch(events, timeout_ms=TIMEOUT_MS)
+                _, count = await self._client.publish_batch(events, timeout=f"{TIMEOUT_MS}ms")
                 self.longest_wait_s = max(self.longest_wait_s, trio.current_time() - sent_at)
                 assert count == len(events), f"{count} of {len(events)} events were new"
                 sent += count

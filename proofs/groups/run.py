@@ -168,7 +168,7 @@ class _Proof:
             TOPIC,
             start="earliest",
             mode="competing",
-            lease_ms=self._options.lease_ms,
+            lease=f"{self._options.lease_ms}ms",
             max_in_flight=IN_FLIGHT_MAX,
         )
         async with trio.open_nursery() as helpers:
@@ -206,7 +206,7 @@ class _Proof:
             for mode, bar in ((PARTITIONED, partitioned), (COMPETING, competing)):
                 try:
                     found = await self._client.group(mode).describe(
-                        level="local", timeout_ms=REQUEST_TIMEOUT_MS
+                        level="local", timeout=f"{REQUEST_TIMEOUT_MS}ms"
                     )
                     bar.update(found["completed"])
                 except TremulaError:

@@ -35,7 +35,7 @@ class Progress:
         """Poll until cancelled. While a node is down the value may be stale, but not wrong."""
         while True:
             try:
-                status = await client.status(timeout_ms=STATUS_MS)
+                status = await client.status(timeout=f"{STATUS_MS}ms")
                 self.revision = max(self.revision, status["revision"])
             except TremulaError:
                 pass

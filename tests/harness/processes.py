@@ -295,7 +295,7 @@ class RealCluster:
     ) -> AbstractAsyncContextManager[TrioClient]:
         """Open a client for these nodes in this order, or for all nodes."""
         endpoints = [self.endpoint(label) for label in labels or self.nodes]
-        options = ClientOptions(timeout_ms=timeout_ms)
+        options = ClientOptions(timeout=f"{timeout_ms}ms")
         return open_trio_client(endpoints, tls=self.context(), options=options)
 
     async def status(self, label: str) -> dict[str, Any] | None:
@@ -343,7 +343,7 @@ class RealCluster:
             return False
         try:
             async with self.client(label, timeout_ms=2_000) as client:
-                scan = await client.request("doctor.scan", timeout_ms=60_000)
+                scan = await client.request("doctor.scan", timeout="1m")
         except TremulaError:
             return False
         peers = ", ".join(sorted(name for name in labels or self.nodes if name != label))

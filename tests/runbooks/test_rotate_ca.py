@@ -57,4 +57,4 @@ async def test_no_write_fails_and_the_old_ca_ends(site: Site) -> None:
             await until(lambda: len(written) > count + 5, "writes continue")
             nursery.cancel_scope.cancel()
         with pytest.raises(TremulaError):
-            await outdated.get("k", timeout_ms=500)
+            await outdated.get("k", timeout="500ms")

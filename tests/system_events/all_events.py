@@ -258,7 +258,7 @@ class EventScenario:
         """Wait until the handlers have finished all of these events."""
         for handler in handlers:
             for revision in sorted(revisions):
-                handled = await self.client.wait_handled(handler, revision, timeout_ms=30_000)
+                handled = await self.client.wait_handled(handler, revision, timeout="30s")
                 assert handled.is_done, f"{handled}: {self.events[revision]}"
 
     async def until_no_lag(self, handlers: Iterable[str]) -> None:
@@ -364,7 +364,7 @@ class EventScenario:
 
     async def _invalid_token(self, node: str) -> None:
         """Connect with an invalid token."""
-        options = ClientOptions(token="in.valid", timeout_ms=5_000)
+        options = ClientOptions(token="in.valid", timeout="5s")
         endpoints, tls = [self.cluster.endpoint(node)], self.cluster.context()
         async with open_trio_client(endpoints, tls=tls, options=options) as client:
             with pytest.raises(Unauthorized):
@@ -455,7 +455,7 @@ class EventScenario:
         await client.delete("hosts/web")
         await self.until("hooks.kv.delete_committed")
         await self._check_files("hosts", "web", is_present=False)
-        await client.put("hosts/brief", b"10.0.0.2", ttl_ms=TTL_MS)
+        await client.put("hosts/brief", b"10.0.0.2", ttl=f"{TTL_MS}ms")
         await self.until("hooks.kv.ttl_expired")
         await self._check_files("hosts", "brief", is_present=False)
 

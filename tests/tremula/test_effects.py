@@ -18,7 +18,7 @@ LIMITS = HookLimits(effects_per_event_max=2, effects_bytes_max=1000)
 
 def test_effects_are_operations_with_positional_arguments() -> None:
     """Each effect is an operation's name and its arguments as the state machine takes them."""
-    assert effects.put("k", "é", ttl_ms=5).to_wire() == ["put", ["k", "é".encode(), 5, None]]
+    assert effects.put("k", "é", ttl="5ms").to_wire() == ["put", ["k", "é".encode(), 5, None]]
     assert effects.delete("k", expected_revision=3).to_wire() == ["delete", ["k", 3]]
     assert effects.publish("t.x", b"p", key="k", headers={"a": "b"}).to_wire() == [
         "publish",
@@ -33,7 +33,7 @@ def test_effects_are_operations_with_positional_arguments() -> None:
             {"message_id": "m", "expected_last_revision": 3, "schema_version": "2"},
         ],
     ]  # fmt: skip
-    assert effects.publish_later("t.x", b"p", delay_ms=5).to_wire() == [
+    assert effects.publish_later("t.x", b"p", delay="5ms").to_wire() == [
         "publish_later",
         ["t.x", None, b"p", None, None, None, 5],
     ]
@@ -57,7 +57,7 @@ def test_effects_are_operations_with_positional_arguments() -> None:
         effects.delete("k"),
         effects.publish("t.x", b""),
         effects.publish("t.x", b"", message_id="m"),
-        effects.publish_later("t.x", b"", delay_ms=5),
+        effects.publish_later("t.x", b"", delay="5ms"),
         effects.txn([], []),
     ],
 )

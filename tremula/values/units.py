@@ -99,6 +99,11 @@ def delay_in_ms(name: str, delay: Duration | None, milliseconds: int | None) -> 
     return in_ms(name, delay, milliseconds)
 
 
+def as_duration(ms: int | None) -> Duration | None:
+    """Return milliseconds in the form that the client's arguments take."""
+    return None if ms is None else f"{ms}ms"
+
+
 def _rounded_up_ms(duration: timedelta) -> int:
     """Round up, so that nothing ends early and a short duration does not become zero."""
     ms, rest = divmod(duration, timedelta(milliseconds=1))

@@ -67,7 +67,7 @@ async def create(
                 message, hint = f"the backup was interrupted: {error}", "Run the command again."
                 raise Failure(message, hint=hint, code=Exit.UNAVAILABLE) from None
             with suppress(TremulaError):  # the backup is good even if the node never hears of it
-                await client.request("backup.finish", timeout_ms=2_000)
+                await client.request("backup.finish", timeout="2s")
     text = f"wrote {name} ({format_size(writer.size)}): {describe(writer.manifest)}"
     fields = {"file": str(file), "file_bytes": writer.size, **asdict(writer.manifest)}
     if not _is_standard_output(file):

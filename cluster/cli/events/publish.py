@@ -12,6 +12,7 @@ from cluster.cli.framework.wait_for import WaitFor, check_handlers, finish_write
 from tremula.events.topics import validate_topic
 from tremula.values import exact_json
 from tremula.values.traceparent import validate_traceparent
+from tremula.values.units import as_duration
 
 OrderingKey = Annotated[
     str | None,
@@ -92,7 +93,7 @@ async def _pub(
         await check_handlers(client, wait_for)
         if is_later:
             delayed_id = await client.publish_later(
-                topic, data, delay_ms=delay_ms, at_ms=at_ms, **common
+                topic, data, delay=as_duration(delay_ms), at_ms=at_ms, **common
             )
             cli.out.print_result(f"delayed {delayed_id}", {"topic": topic, "id": delayed_id})
             return

@@ -15,6 +15,7 @@ from cluster.cli.framework.start_position import Count, Start, parse_start
 from tremula.client.api.results import Reply
 from tremula.errors import Timeout
 from tremula.events.topics import validate_topic
+from tremula.values.units import as_duration
 
 Raw = Annotated[bool, typer.Option("--raw", help="Print only the reply bytes, without a newline.")]
 RequestIdArgument = Annotated[
@@ -46,7 +47,7 @@ async def _send(
     async with cli.writer(break_glass) as client:
         if within_ms is not None:
             request_id = await client.emit(
-                topic, data, key=key, content_type=content_type, reply_within_ms=within_ms
+                topic, data, key=key, content_type=content_type, reply_within=as_duration(within_ms)
             )
             cli.out.print_result(f"request {request_id}", {"topic": topic, "id": request_id})
             return
@@ -58,7 +59,7 @@ async def _wait(cli: Cli, identity: RequestIdArgument, raw: Raw = False) -> None
     """Wait for the reply to your request, and print it. It is then deleted in the background."""
     async with cli.client() as client:
         try:
-            reply = await client.reply(identity, timeout_ms=int(cli.timeout_s * 1000))
+            reply = await client.reply(identity, timeout=as_duration(int(cli.timeout_s * 1000)))
         except Timeout:
             raise Failure(
                 f"request {identity} has no reply yet",

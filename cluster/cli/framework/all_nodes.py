@@ -9,6 +9,7 @@ from cluster.cli.framework.session import Cli
 from tremula.client import Endpoint
 from tremula.errors import Overloaded, TremulaError
 from tremula.net.address import Address
+from tremula.values.units import as_duration
 
 PROBE_TIMEOUT_S = 2.0  # a node that does not respond in this time is shown as unreachable
 
@@ -29,7 +30,9 @@ async def request_all(
             ) as client:
                 if timeout_ms is not None:
                     await client.request("ping")
-                found[endpoint] = await client.request(request, args, timeout_ms=timeout_ms)
+                found[endpoint] = await client.request(
+                    request, args, timeout=as_duration(timeout_ms)
+                )
         except TremulaError as error:
             found[endpoint] = error
 

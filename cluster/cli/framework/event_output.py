@@ -10,6 +10,7 @@ from hooks.capture import FULL
 from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.events.publisher import cloud_event, payload
+from tremula.values.units import as_duration
 
 VALUE_CHARACTERS_MAX = 120  # per field; --json prints the whole value
 # Fields that the line already shows, or that are of little use to a reader.
@@ -18,7 +19,7 @@ _ALREADY_SHOWN = frozenset(("key", "value_encoding", "payload_encoding"))
 
 async def cluster_id_of(cli: Cli, client: TrioClient) -> str:
     """Return the cluster ID, which is part of every event ID. This needs no grant."""
-    await client.request("ping", timeout_ms=int(cli.timeout_s * 1000))
+    await client.request("ping", timeout=as_duration(int(cli.timeout_s * 1000)))
     # The greeting has no ID if the cluster was still forming.
     return client.cluster_id or str((await client.status())["cluster_id"])
 

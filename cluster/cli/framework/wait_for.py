@@ -9,6 +9,7 @@ from cluster.cli.console.outcome import Exit, Failure
 from cluster.cli.framework.session import Cli
 from tremula.client import TrioClient
 from tremula.errors import Timeout
+from tremula.values.units import as_duration
 
 ENABLED = "enabled"
 
@@ -47,7 +48,7 @@ async def finish_write(
     for name in handlers:
         try:
             outcome = await client.wait_handled(
-                name, revision, timeout_ms=int(cli.timeout_s * 1000)
+                name, revision, timeout=as_duration(int(cli.timeout_s * 1000))
             )
         except Timeout:
             state = (await client.hooks.info(name))["state"]

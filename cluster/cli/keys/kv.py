@@ -20,6 +20,7 @@ from tremula.effects import Effect, compare, txn
 from tremula.errors import LockLost
 from tremula.protocol import LINEARIZABLE, LOCAL
 from tremula.values.lease_ids import format_lease_id, parse_lease_id
+from tremula.values.units import as_duration
 
 Key = Annotated[str, typer.Argument(help="The key.")]
 ExpectedRevision = Annotated[
@@ -65,7 +66,9 @@ async def _put(
     data = value_bytes(value, file)
     async with cli.writer(break_glass) as client:
         await check_handlers(client, wait_for)
-        effect = put(key, data, ttl_ms=ttl_ms, expected_revision=expected_revision, lease=lease)
+        effect = put(
+            key, data, ttl=as_duration(ttl_ms), expected_revision=expected_revision, lease=lease
+        )
         revision = await _write(client, effect, fence)
         written = {"key": key, "revision": revision}
         await finish_write(cli, client, f"revision {revision}", written, wait_for)

@@ -17,7 +17,7 @@ from tremula.client.api.leases.requests import TTL_MS_DEFAULT
 from tremula.client.connection.call import is_permanent
 from tremula.errors import LeaseLost, TremulaError
 from tremula.values.lease_ids import format_lease_id, parse_lease_id
-from tremula.values.units import format_duration, parse_duration
+from tremula.values.units import as_duration, format_duration, parse_duration
 
 RETRY_S: Final = 0.1
 LIST_LEASES_DEFAULT: Final = 1_000
@@ -48,7 +48,7 @@ async def _grant(
     """Create a lease, and print its id."""
     ttl_ms = TTL_MS_DEFAULT if ttl is None else ttl
     async with cli.client() as client:
-        name = format_lease_id(await client.leases.grant(ttl_ms=ttl_ms, id=lease_id))
+        name = format_lease_id(await client.leases.grant(ttl=as_duration(ttl_ms), id=lease_id))
     cli.out.print_result(name, {"id": name, "ttl_ms": ttl_ms})
 
 

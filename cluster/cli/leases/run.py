@@ -27,6 +27,7 @@ from tremula.client.connection.call import is_permanent
 from tremula.errors import TremulaError
 from tremula.runtime.processes.process_tree import GRACE_S
 from tremula.values.lease_ids import format_lease_id
+from tremula.values.units import as_duration
 
 RETRY_S: Final = 1.0
 
@@ -73,7 +74,7 @@ async def _run(
     with dying_from_signals():
         async with cli.client() as client:
             # Report a bad TTL, a missing grant or a wrong address before the command starts.
-            await client.leases.revoke(await client.leases.grant(ttl_ms=ttl_ms))
+            await client.leases.revoke(await client.leases.grant(ttl=as_duration(ttl_ms)))
             registration = _Registration(client, cli.out, key, data, ttl_ms)
             service = ForegroundCommand(command, {})
             async with service.running(cli.out):
@@ -122,7 +123,7 @@ class _Registration:
         client = self._client
         while True:
             try:
-                self._lease_id = lease_id = await client.leases.grant(ttl_ms=self._ttl_ms)
+                self._lease_id = lease_id = await client.leases.grant(ttl=as_duration(self._ttl_ms))
                 await client.put(self._key, self._value, lease=lease_id)
                 self._has_registered = True
                 await renew_until_gone(client, lease_id, partial(self._report_renewal, lease_id))

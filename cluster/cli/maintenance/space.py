@@ -51,13 +51,13 @@ async def _usage(
         await client.request("ping")  # without a node, fail after the usual timeout
         with cli.out.progress("reading") as show:
             if is_overview:
-                found = await client.request("usage.summary", timeout_ms=USAGE_TIMEOUT_MS)
+                found = await client.request("usage.summary", timeout=f"{USAGE_TIMEOUT_MS}ms")
             for name, selection in wanted.items():
                 if is_overview or selection is not None:
                     show(name)
                     try:
                         found[name] = await client.request(
-                            f"usage.{name}", [selection, limit], timeout_ms=USAGE_TIMEOUT_MS
+                            f"usage.{name}", [selection, limit], timeout=f"{USAGE_TIMEOUT_MS}ms"
                         )
                     except Forbidden as error:
                         if not is_overview:

@@ -46,6 +46,7 @@ from tremula.errors import Forbidden, Rejected
 from tremula.events.topics import validate_topic
 from tremula.limits.events import LEASE_MS_MAX
 from tremula.values.encoding import decode
+from tremula.values.units import as_duration
 
 COLUMNS = ("line", "schedule", "when", "zone", "result", "command")
 FILE_BYTES_MAX = 1 << 20  # a larger file is not a crontab
@@ -226,7 +227,7 @@ async def _add(client: TrioClient, step: ImportStep, source: str, writes_handler
     effect = submission(entry.queue, job, entry.payload, source)
     try:
         is_new = await client.schedules.add(
-            entry.name, timing.cron, effect, zone=timing.zone, jitter_ms=timing.jitter_ms
+            entry.name, timing.cron, effect, zone=timing.zone, jitter=as_duration(timing.jitter_ms)
         )
     except Rejected as error:
         if previous is not None and not is_same:

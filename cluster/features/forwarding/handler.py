@@ -134,7 +134,7 @@ class Forwarder:
             with suppress(TremulaError):
                 routes = f"{POSITION_PREFIX}{source}/"
                 own = f"{routes}via/{context.cluster_id}"
-                await client.put(own, b"", ttl_ms=_ROUTE_TTL_MS)
+                await client.put(own, b"", ttl=f"{_ROUTE_TTL_MS}ms")
                 found = await client.range(*prefix_range(routes), limit=2)
                 others = [entry.key for entry in found.entries if entry.key != own]
                 if others:

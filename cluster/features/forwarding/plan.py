@@ -33,6 +33,7 @@ from tremula.protocol import FORWARDED_PATH, INTERNAL_KEY_PREFIX, REPLY_UNTIL
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.exceptions import TryAgain
 from tremula.values.traceparent import normalized
+from tremula.values.units import as_duration
 
 POSITION_PREFIX: Final = f"{INTERNAL_KEY_PREFIX}forwarded/"
 """The key prefix under which a target stores the positions of other clusters' handlers."""
@@ -296,7 +297,7 @@ def _put(key: str, value: bytes, expires_ms: int | None, now_ms: int) -> Effect:
     if expires_ms is None:
         return put(key, value)
     left_ms = expires_ms - now_ms
-    return put(key, value, ttl_ms=left_ms) if left_ms > 0 else delete(key)
+    return put(key, value, ttl=as_duration(left_ms)) if left_ms > 0 else delete(key)
 
 
 def _topic(topic: str, target: str | None) -> str:

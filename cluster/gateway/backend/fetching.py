@@ -10,6 +10,7 @@ from typing import Any, Final
 from tremula.client.asyncio import AsyncioClient
 from tremula.errors import Rejected
 from tremula.requests.types.groups import Lease
+from tremula.values.units import as_duration
 
 _WAIT: Final = 4  # the position of `wait_ms` in the arguments of a fetch
 _WAIT_MS_MIN: Final = 100
@@ -47,7 +48,7 @@ class FetchSessions:
         seq += 1
         try:
             found = await self._client.request(
-                "group.fetch", arguments, timeout_ms=timeout_ms, identity=(client_id, seq)
+                "group.fetch", arguments, timeout=as_duration(timeout_ms), identity=(client_id, seq)
             )
         except Rejected as error:
             if error.code != "session_expired":

@@ -127,7 +127,7 @@ class Nodes:
     ) -> dict[Endpoint, NodeResults]:
         """Send requests to each of `members`, or to the configured nodes if that is empty."""
         token = caller.token or None
-        options = ClientOptions(timeout_ms=NODE_TIMEOUT_MS, token=token, for_others=True)
+        options = ClientOptions(timeout=f"{NODE_TIMEOUT_MS}ms", token=token, for_others=True)
         has_names = any(self.names.values())
         queried = {each: name if has_names else None for each, name in members.items()}
         if not queried:

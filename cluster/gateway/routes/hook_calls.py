@@ -13,6 +13,7 @@ from cluster.gateway.requests.route_call import RouteCall, json_response
 from tremula.events.calls import DECLINED
 from tremula.requests.types.base import Count, Doc
 from tremula.runtime.api.exceptions import Decline
+from tremula.values.units import as_duration
 
 _CURL_DEFAULT: Final = "application/x-www-form-urlencoded"  # the hook's annotation then decides
 _NULL_IF_EMPTY: Final = (None, _CURL_DEFAULT, "application/json")
@@ -39,7 +40,7 @@ async def call_hook(call: RouteCall) -> Response:
             topic=call.query.get("topic"),
             key=call.query.get("key"),
             content_type=None if content_type == _CURL_DEFAULT else content_type,
-            timeout_ms=call.count("timeout_ms"),
+            timeout=as_duration(call.count("timeout_ms")),
         )
     except Decline as refusal:
         return problem(

@@ -11,12 +11,15 @@ from tremula.client.api.effects import lease_id
 from tremula.client.api.leases.lease import unknown_lease
 from tremula.client.api.leases.requests import ttl_of
 from tremula.values.lease_ids import format_lease_id
+from tremula.values.units import as_duration
 
 
 async def grant(call: RouteCall) -> Response:
     """`POST /leases`: `{"ttl": "10s"}`."""
     ttl_ms = ttl_of(call.fields.get("ttl"), call.fields.get("ttl_ms"))
-    name = format_lease_id(await call.client.leases.grant(ttl_ms=ttl_ms, id=call.fields.get("id")))
+    name = format_lease_id(
+        await call.client.leases.grant(ttl=as_duration(ttl_ms), id=call.fields.get("id"))
+    )
     headers = {"Location": f"{forwarded_prefix(call.request)}{PREFIX}/leases/{name}"}
     return json_response({"id": name, "ttl_ms": ttl_ms}, headers, HTTPStatus.CREATED)
 

@@ -13,6 +13,7 @@ from cluster.gateway.requests.route_call import RouteCall, json_response
 from tremula.client.api.events.request_reply import REPLY_MARGIN_MS
 from tremula.effects import REPLY_MS
 from tremula.errors import Malformed, Timeout, TremulaError
+from tremula.values.units import as_duration
 
 WAIT_MS_MIN: Final = 250  # the wait of a request without `wait`
 
@@ -27,7 +28,7 @@ async def send_request(call: RouteCall) -> Response:
     request_id = await call.client.emit(
         call.path["topic"],
         body,
-        reply_within_ms=timeout_ms,
+        reply_within=as_duration(timeout_ms),
         key=call.query.get("key"),
         content_type=headers.get("content-type"),
         message_id=headers.get("idempotency-key"),
@@ -56,7 +57,7 @@ async def respond(call: RouteCall) -> Response:
 async def _reply(call: RouteCall, request_id: int, timeout_ms: int) -> Response:
     """Wait for a reply. It is kept for a retry, because the response may get lost."""
     try:
-        reply = await call.client.reply(request_id, keep=True, timeout_ms=timeout_ms)
+        reply = await call.client.reply(request_id, keep=True, timeout=as_duration(timeout_ms))
     except Timeout:
         return json_response({"id": request_id, "reply": None}, status=202)
     fields = await call.keep_for_retries(None if reply is None else reply.fields())

@@ -82,7 +82,7 @@ async def _lost_events(call: RouteCall, group: str) -> int:
     if group.startswith(QUEUE_PREFIX):
         return 0
     try:
-        return int(await call.client.request("group.lost", [group, LOCAL], timeout_ms=LOST_MS))
+        return int(await call.client.request("group.lost", [group, LOCAL], timeout=f"{LOST_MS}ms"))
     except TremulaError:  # The events are leased already, and the next fetch asks again.
         return 0
 

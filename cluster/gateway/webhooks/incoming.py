@@ -39,6 +39,7 @@ from tremula.effects import Effect, emit, publish
 from tremula.errors import LimitExceeded, OutcomeUnknown, QuotaExceeded, TremulaError, Unauthorized
 from tremula.limits.keys import CONTENT_TYPE_BYTES_MAX, PAYLOAD_BYTES_MAX
 from tremula.values.encoding import NotText, decode_secret
+from tremula.values.units import as_duration
 
 log: Final = logging.getLogger("tremula.http")
 REPLY_MARGIN_MS: Final = 300
@@ -168,7 +169,9 @@ class Receiver:
         if payload is None:
             left_ms = max(1, int((until - self._monotonic_s()) * 1000))
             try:  # kept, for a repetition that arrives before the reply is remembered
-                reply = await client.reply(published.revision, keep=True, timeout_ms=left_ms)
+                reply = await client.reply(
+                    published.revision, keep=True, timeout=as_duration(left_ms)
+                )
             except TremulaError:  # the event is committed, so the response must not be a refusal
                 reply = None
             if reply is not None:

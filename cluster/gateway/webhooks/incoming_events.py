@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tremula.effects import Effect, compare, get, put
 from tremula.errors import Rejected
 from tremula.protocol import INTERNAL_KEY_PREFIX
+from tremula.values.units import as_duration
 
 if TYPE_CHECKING:
     from tremula.client import TrioClient
@@ -52,13 +53,13 @@ async def publish_once(
     """
     record_key = _record_key(f"{path} {delivery_id}")
     is_new = [compare(record_key, "exists", "=", False)]
-    new, otherwise = [put(record_key, b"", ttl_ms=DEDUPLICATION_MS), event], [get(record_key)]
+    new, otherwise = [put(record_key, b"", ttl=f"{DEDUPLICATION_MS}ms"), event], [get(record_key)]
     if key:
         key_record = _record_key(f"key {path} {key}")
         is_new.append(compare(key_record, "exists", "=", False))
-        new.append(put(key_record, body_digest, ttl_ms=DEDUPLICATION_MS))
+        new.append(put(key_record, body_digest, ttl=f"{DEDUPLICATION_MS}ms"))
         otherwise.append(get(key_record))
-    found = await client.txn(is_new, new, otherwise, timeout_ms=timeout_ms)
+    found = await client.txn(is_new, new, otherwise, timeout=as_duration(timeout_ms))
     if found.succeeded:
         return Published(int(found.results[1]), record_key, None)
     # The record of this delivery, and that of its idempotency key if it has one.
@@ -78,4 +79,6 @@ async def remember_reply(
 ) -> None:
     """Store a reply for later retries, because the cluster deletes a fetched reply."""
     value = _REPLIED + reply
-    await client.put(published.record_key, value, ttl_ms=DEDUPLICATION_MS, timeout_ms=timeout_ms)
+    await client.put(
+        published.record_key, value, ttl=f"{DEDUPLICATION_MS}ms", timeout=as_duration(timeout_ms)
+    )

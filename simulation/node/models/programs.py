@@ -32,6 +32,7 @@ from tremula.effects import Effect
 from tremula.events import addressing, decoded
 from tremula.events.event import CarrierData, Event, WriteData
 from tremula.runtime.api.exceptions import Decline, GiveUp
+from tremula.values.units import as_duration
 
 T = TypeVar("T")
 Program = list[list[Any]]
@@ -162,7 +163,9 @@ def _timer_effect(
         ["write", KEYS[1]],
         *last_steps,
     ]
-    return effects.publish_later(event.topic, program, key=key, delay_ms=delay_ms, name=name)
+    return effects.publish_later(
+        event.topic, program, key=key, delay=as_duration(delay_ms), name=name
+    )
 
 
 async def _edit(store: Any, version: str, revision: int) -> None:

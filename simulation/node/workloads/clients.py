@@ -24,6 +24,7 @@ from tremula.client import TrioClient
 from tremula.client.api.events.subscription import Subscription
 from tremula.errors import Compacted, DefiniteError, TremulaError
 from tremula.events.event import Event
+from tremula.values.units import as_duration
 
 W = TypeVar("W")
 
@@ -138,7 +139,7 @@ class LoopingClient(Actor[W]):
 
     async def send(self, client: TrioClient, name: str, *args: object) -> RequestResult:
         """Send one request, and return its outcome."""
-        request = client.request(name, args, timeout_ms=self.timeout_ms())
+        request = client.request(name, args, timeout=as_duration(self.timeout_ms()))
         return await self.call(f"{name} {list(args)}", request)
 
     def maybe_crash(self) -> trio.CancelScope:

@@ -11,6 +11,7 @@ from tests.harness.cli_node import allow_slow_responses, run, run_at, running_no
 from tests.harness.paths import ROOT
 from tremula.client.blocking import open_client
 from tremula.errors import LockTimeout, Timeout
+from tremula.values.units import as_duration
 
 
 def test_put_get_delete_round_trip(endpoint: str) -> None:
@@ -395,10 +396,10 @@ def test_a_timeout_of_zero_does_not_wait(endpoint: str) -> None:
             assert json.loads(held.err)["code"] == "lock_timeout"
         request = client.emit("zero.asked", b"")
         with pytest.raises(Timeout) as raised:
-            client.reply(request, timeout_ms=0)
+            client.reply(request, timeout="0s")
         assert raised.value.timeout_ms == 0
         client.respond(request, b"yes")
         for timeout_ms in (0, 1):
-            reply = client.reply(request, keep=True, timeout_ms=timeout_ms)
+            reply = client.reply(request, keep=True, timeout=as_duration(timeout_ms))
             assert reply is not None
             assert reply.payload == b"yes"

@@ -15,7 +15,7 @@ async def test_timed_events_reach_a_group_and_a_job_completes(tmp_path: Path) ->
     """All nodes have the same state afterwards."""
     async with RealCluster(tmp_path, settings=SCHEDULE) as cluster, cluster.client() as client:
         await client.group("timed").create("timed.>")
-        await client.publish_later("timed.delayed", b"", delay_ms=100)
+        await client.publish_later("timed.delayed", b"", delay="100ms")
         async with client.group("timed").consume() as consumer:
             missing = {"timed.tick", "timed.delayed"}
             while missing:

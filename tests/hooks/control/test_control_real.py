@@ -9,7 +9,7 @@ import pytest
 from tests.harness.calls import run_cli
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 
 SETTINGS = """
 [limits.hooks]
@@ -58,7 +58,7 @@ async def test_explain_and_wait_work_on_every_node_after_a_kill(tmp_path: Path) 
                 assert (await node_client.wait_handled("quick", written, timeout_ms=20_000)).is_done
 
 
-async def until_members(client: Client, handler: str, count: int) -> None:
+async def until_members(client: TrioClient, handler: str, count: int) -> None:
     """Wait until `count` nodes run the handler."""
 
     async def ask() -> bool:

@@ -18,7 +18,7 @@ from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tests.hooks.deploys.changes import CHANGES, NEW_TOPIC, OLD_TOPIC, SHARED, STUCK_KEY, Call
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Rejected
 
 PLACES = ("a", "b")
@@ -54,21 +54,21 @@ class Application:
         (directory / ".next").rename(directory / "application.py")
         return directory
 
-    async def until_active(self, client: Client, is_new: bool) -> None:
+    async def until_active(self, client: TrioClient, is_new: bool) -> None:
         """Wait until each handler has its group, and the policy of this version."""
         for name in self.names:
             wanted = {"name": name, **CHANGES[name].options(is_new)}
             is_active: Callable[[], object] = partial(_is_active, client, wanted)
             await until(is_active, f"{name} is deployed")
 
-    async def publish(self, client: Client) -> None:
+    async def publish(self, client: TrioClient) -> None:
         for key in KEYS:
             self._published.append((key, await client.publish(SHARED, b"", key=key)))
         for topic in (OLD_TOPIC, NEW_TOPIC):
             await client.publish(topic, b"", key=STUCK_KEY)
 
     @asynccontextmanager
-    async def backlog(self, client: Client, is_new: bool) -> AsyncIterator[None]:
+    async def backlog(self, client: TrioClient, is_new: bool) -> AsyncIterator[None]:
         """Keep one key's events waiting during a deploy, so that the partitions drift apart."""
         (self.folder / STUCK_KEY).touch()
         await self.publish(client)
@@ -121,7 +121,7 @@ class Application:
             assert handled >= set(self._published), name
 
 
-async def _is_active(client: Client, wanted: dict[str, str]) -> bool:
+async def _is_active(client: TrioClient, wanted: dict[str, str]) -> bool:
     try:
         info = await client.hooks.info(wanted["name"])
     except Rejected:

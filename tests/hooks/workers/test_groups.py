@@ -9,6 +9,7 @@ from tremula import CallFailed, Effect, publish_later
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Succeeded
 from tremula.runtime.runner.protocol import AttemptRequest
+from tremula.values.units import as_duration
 
 PACK = {"name": "shop.pack", "pattern": "shop.orders"}
 REFUND = {"name": "shop.refund", "pattern": "shop.refunds"}
@@ -127,7 +128,8 @@ def test_no_timer_is_lost_in_a_rolling_deploy(versions: tuple[list[Any], list[An
     """They go to the new handler from its deploy on, so the old one must not read past that."""
     old, new = versions
     timers = [
-        publish_later("shop.refunds", b"", delay_ms=20 * n, key="k", name=str(n)) for n in range(40)
+        publish_later("shop.refunds", b"", delay=as_duration(20 * n), key="k", name=str(n))
+        for n in range(40)
     ]
 
     async def set_timers(request: AttemptRequest, delivery: Delivery) -> Outcome:

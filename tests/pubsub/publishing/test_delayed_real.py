@@ -6,6 +6,7 @@ import pytest
 
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
+from tremula.values.units import as_duration
 
 EVENTS = 300
 LAST_DUE_MS = 4_000
@@ -24,7 +25,9 @@ async def test_a_killed_leader_loses_and_repeats_no_delayed_event(tmp_path: Path
             first = await client.publish("orders.created", b"", message_id="m")
             for number in range(EVENTS):
                 delay_ms = number * 7919 % LAST_DUE_MS  # out of order
-                delayed_id = await client.publish_later("late", b"%d" % number, delay_ms=delay_ms)
+                delayed_id = await client.publish_later(
+                    "late", b"%d" % number, delay=as_duration(delay_ms)
+                )
                 assert delayed_id == number + 1
             waiting, _ = await client.delayed_events()
             assert waiting, "the kill below must come while events wait"

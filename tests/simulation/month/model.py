@@ -211,7 +211,7 @@ class Model:
             await self._expect_failure(order_id, "CallExpired")
             return
         queue = self._client.queue(old.queue)
-        await queue.cancel(await queue.find(name=old.name), grace_ms=0)
+        await queue.cancel(await queue.find(name=old.name), grace="0s")
         if kind == "mail":
             self._unmailed |= {f"o{each}" for each in range(next(self._numbers))}
         else:

@@ -55,7 +55,7 @@ FORWARD_MUTANTS = [
         edit(
             "a_mirrored_key_never_expires",
             plan._put,
-            "put(key, value, ttl_ms=left_ms)",
+            "put(key, value, ttl=as_duration(left_ms))",
             "put(key, value)",
         ),
         "mirror forwarded Event",

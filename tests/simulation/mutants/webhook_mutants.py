@@ -19,6 +19,7 @@ from pubsub.group_state import group_settings
 from tests.simulation.mutants.mutant import Mutant, edit
 from tremula.client import TrioClient
 from tremula.effects import Effect, put
+from tremula.values.units import as_duration
 
 QUIET = {
     "faults": {}, "membership_rate": 0.0, "safety_s": 2.0, "clients": 1, "think_s": 0.1,
@@ -42,10 +43,10 @@ def a_replay_is_looked_for_first(patch: pytest.MonkeyPatch) -> None:
         **_: object,
     ) -> Published:
         place = f"{incoming_events.RECEIVED_PREFIX}{path}/{known_by}"
-        found = await client.get(place, timeout_ms=timeout_ms)
+        found = await client.get(place, timeout=as_duration(timeout_ms))
         if found is not None:
             return Published(found.create_revision + 1, place, None)
-        done = await client.txn([], [put(place, b""), event], timeout_ms=timeout_ms)
+        done = await client.txn([], [put(place, b""), event], timeout=as_duration(timeout_ms))
         return Published(int(done.results[1]), place, None)
 
     patch.setattr(incoming_webhooks, "publish_once", publish_in_two_steps)

@@ -31,7 +31,7 @@ async def test_the_whole_interface() -> None:
     """Each method returns what its documentation says."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         assert await client.put("a/1", b"one") == 1
-        assert await client.put("a/2", b"two", ttl_ms=60_000, expected_revision=0) == 2
+        assert await client.put("a/2", b"two", ttl="1m", expected_revision=0) == 2
         assert await client.get("a/1") == Entry("a/1", b"one", 1, 1, 1, None)
         assert await client.get("a/9", level="local") is None
         page = await client.range("a/", "a0", limit=1, keys_only=True)

@@ -88,7 +88,7 @@ def test_bad_arguments_write_nothing(url: str) -> None:
         effects.publish("hooks.kv.put", 1),
         effects.publish("a", 1, headers={"a": "x" * 100_000}),
         effects.emit("a.*", 1),
-        effects.publish_later("a", 1, delay_ms=2**60),
+        effects.publish_later("a", 1, delay=f"{2**60}ms"),
         effects.put("", ""),
         effects.put("a", "", ttl="1s", lease=1),
         effects.submit("a queue", "send"),

@@ -266,7 +266,7 @@ def test_counters(cluster: Cluster, name: str) -> None:
         (publish("a", b"", key="k" * 2000), "malformed"),
         (publish("a", b"", message_id="m" * 2000), "malformed"),
         (publish("a", b"", headers={str(n): "" for n in range(200)}), "limit_exceeded"),
-        (publish_later("a", b"", delay_ms=2**50), "malformed"),
+        (publish_later("a", b"", delay=f"{2**50}ms"), "malformed"),
         (put("", b""), "malformed"),
         (put("k" * 2000, b""), "limit_exceeded"),
         (increment(""), "malformed"),

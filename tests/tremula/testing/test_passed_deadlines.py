@@ -26,7 +26,7 @@ def test_a_negative_delay_is_due_at_once(fake_cluster: FakeCluster, late: dict[s
     fake_cluster.client.publish_later("t", "set", **late)
     fake_cluster.advance("1ms")
     assert fake_cluster.client.get("rang", int) == 1
-    assert submit("q", "j", **late) == submit("q", "j", delay_ms=0)
+    assert submit("q", "j", **late) == submit("q", "j", delay="0s")
     assert tremula.Snooze(**late).delay_ms == tremula.Retry(**late).delay_ms == 0
 
 

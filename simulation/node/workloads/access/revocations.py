@@ -17,6 +17,7 @@ from simulation.violation import Violation
 from tremula.client import TrioClient
 from tremula.errors import Unauthorized
 from tremula.events.event import Event
+from tremula.values.units import as_duration
 
 NUMBERS: Final = range(4_200, 4_206, 2)
 """The hosts of the operators. Each one's holder has the next number."""
@@ -42,17 +43,19 @@ class Revoker(LoopingClient[Revocations]):
         random, name = self.random, client_host(self.number + 1)
         key_id = self.world.site.links.key_ids[name] = random.randbytes(32).hex()
         async with self.world.open_client(self.number + 1, random) as holder:
-            first = await self.call("use a new key", holder.put(name, b"", timeout_ms=1_000))
+            first = await self.call("use a new key", holder.put(name, b"", timeout="1s"))
             if first.error == Unauthorized.kind:
                 self.workload.misuses.append(f"the new key of {name} is refused")
-            revoke = client.tokens.revoke_certificate(name, key_id, timeout_ms=self.timeout_ms())
+            revoke = client.tokens.revoke_certificate(
+                name, key_id, timeout=as_duration(self.timeout_ms())
+            )
             if not (await self.call(f"revoke {name}", revoke)).is_ok:
                 return
             verb = random.choice(("read", "wrote"))
             if verb == "read":
-                late = await self.call("get", holder.get(name, timeout_ms=1_000))
+                late = await self.call("get", holder.get(name, timeout="1s"))
             else:
-                late = await self.call("put", holder.put(name, b"", timeout_ms=1_000))
+                late = await self.call("put", holder.put(name, b"", timeout="1s"))
             if late.is_ok:
                 self.workload.misuses.append(f"a revoked certificate {verb} {name}")
         await trio.sleep(random.random())

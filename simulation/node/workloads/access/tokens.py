@@ -23,6 +23,7 @@ from simulation.violation import Violation
 from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.event import Event
+from tremula.values.units import as_duration
 
 NUMBER_FROM: Final = 1_000  # each client number identifies a simulated host
 OPERATORS, HOLDERS = 2, 3
@@ -118,19 +119,23 @@ class Operator(LoopingClient[Tokens]):
         if chance < 0.4:
             grants = [f"keys.write:{name}/", f"keys.read:{name}/", GRANT]
             lifetime = random.choice(LIFETIMES)
-            request = tokens.create(name, grants, expires=lifetime, timeout_ms=timeout_ms)
+            request = tokens.create(name, grants, expires=lifetime, timeout=as_duration(timeout_ms))
             self._record_token(await self.call(f"create {name} {lifetime}", request))
         elif chance < 0.7:
             overlap = random.choice(("0s", "1s"))
-            request = tokens.rotate(name, overlap=overlap, timeout_ms=timeout_ms)
+            request = tokens.rotate(name, overlap=overlap, timeout=as_duration(timeout_ms))
             self._record_token(await self.call(f"rotate {name} {overlap}", request))
         elif chance < 0.8:
-            change = tokens.change(name, expires=random.choice(LIFETIMES), timeout_ms=timeout_ms)
+            change = tokens.change(
+                name, expires=random.choice(LIFETIMES), timeout=as_duration(timeout_ms)
+            )
             await self.call(f"change {name}", change)
         else:
             self.world.faults.later(0.0, self._slow_down_a_node)
             issued = list(self.workload.by_name[name])
-            response = await self.call(f"revoke {name}", tokens.revoke(name, timeout_ms=timeout_ms))
+            response = await self.call(
+                f"revoke {name}", tokens.revoke(name, timeout=as_duration(timeout_ms))
+            )
             if response.is_ok:
                 self.workload.revoked.update(issued)
                 self.workload.next_revocation.set()
@@ -179,9 +184,9 @@ class TokenHolder(Actor[Tokens]):
         is_read, is_revoked = self.random.random() < 0.5, token in self.workload.revoked
         try:
             if is_read:
-                await client.get(key, timeout_ms=TIMEOUT_MS)
+                await client.get(key, timeout=f"{TIMEOUT_MS}ms")
             else:
-                await client.put(key, b"", timeout_ms=TIMEOUT_MS)
+                await client.put(key, b"", timeout=f"{TIMEOUT_MS}ms")
                 self.workload.writes += 1
         except TremulaError as error:
             self.record(f"{key}: {error.code}")
@@ -214,13 +219,15 @@ class TicketHolder(Actor[Tokens]):
 
     async def _use(self, client: TrioClient, token: str, expires_ms: int) -> None:
         is_revoked, was_expired = token in self.workload.revoked, self._has_passed(expires_ms)
-        if not await _succeeds(client.request("events.kept", [1, PATTERN], timeout_ms=TIMEOUT_MS)):
+        if not await _succeeds(
+            client.request("events.kept", [1, PATTERN], timeout=f"{TIMEOUT_MS}ms")
+        ):
             return
         if is_revoked:
             self.workload.misuses.append("a ticket outlives its token")
         if was_expired and self._has_passed(expires_ms):  # a clock may have been set back
             self.workload.misuses.append("a ticket outlives its lifetime")
-        other = client.request("events.kept", [1, OTHER_PATTERN], timeout_ms=TIMEOUT_MS)
+        other = client.request("events.kept", [1, OTHER_PATTERN], timeout=f"{TIMEOUT_MS}ms")
         if await _succeeds(other):
             self.workload.misuses.append("a ticket allows another pattern")
 

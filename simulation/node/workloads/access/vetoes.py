@@ -71,6 +71,7 @@ from tremula.events.event import (
     WriteData,
 )
 from tremula.runtime.loading.registry import Registry
+from tremula.values.units import as_duration
 
 NUMBER_FROM: Final = 1_400  # each client number identifies a simulated host
 UNEVALUATED: Final = "the rule cannot be evaluated"
@@ -329,7 +330,7 @@ class VetoClient(LoopingClient[Vetoes]):
 
     async def _set(self, client: TrioClient, name: str, flaw: str) -> Outcome:
         table = table_of(name, **forbidding(flaw, "many") if name == CHANGING else {})
-        request = client.request("veto.set", [table], timeout_ms=self.timeout_ms())
+        request = client.request("veto.set", [table], timeout=as_duration(self.timeout_ms()))
         return (await self.call(f"set {name} {flaw}", request)).outcome
 
     def _draw(self, *operations: str, about: str = "", flaws: Sequence[str] = FLAWS) -> Write:
@@ -373,7 +374,7 @@ class VetoClient(LoopingClient[Vetoes]):
         return None if refusal else response.result
 
     def _call(self, client: TrioClient, name: str, *args: Any) -> Awaitable[Any]:
-        return client.request(name, list(args), timeout_ms=self.timeout_ms())
+        return client.request(name, list(args), timeout=as_duration(self.timeout_ms()))
 
     async def _send_single(self, client: TrioClient, write: Write, way: str = "single") -> None:
         effect = write.effect
@@ -459,7 +460,9 @@ class VetoClient(LoopingClient[Vetoes]):
         elif way == "odd key":
             await self._send_single(client, self._draw("put", about=self.random.choice(ODD_KEYS)))
         else:
-            await self.call("trigger", client.publish(TRIGGER, b"", timeout_ms=self.timeout_ms()))
+            await self.call(
+                "trigger", client.publish(TRIGGER, b"", timeout=as_duration(self.timeout_ms()))
+            )
 
     async def _respond(self, client: TrioClient) -> None:
         write = self._draw("publish")

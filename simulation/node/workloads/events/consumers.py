@@ -27,6 +27,7 @@ from tremula.effects import publish
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.groups.assignment import partition_of
+from tremula.values.units import as_duration
 
 C = TypeVar("C", bound="Consumers")
 MEMBERS = 3
@@ -188,7 +189,7 @@ class EventProducer(LoopingClient[Consumers]):
         topic = self.workload.topic
         keys = [self.random.choice(KEYS) for _ in range(self.random.randint(1, BATCH_MAX))]
         items = [[topic, key, b"", None, None] for key in keys]
-        request = client.publish_batch(items, timeout_ms=self.timeout_ms())
+        request = client.publish_batch(items, timeout=as_duration(self.timeout_ms()))
         await self.call(f"publish {len(items)} to {topic}", request)
 
 
@@ -211,7 +212,7 @@ class ConsumerProcess(RestartingClient[C]):
         name = f"m{self.number}" if random.random() < 0.5 else f"m{self.number}.{self.runs}"
         group = client.group(consumers.group)
         prefetch = random.choice([2, 8, 64])
-        consumer = group.consume(name, prefetch=prefetch, auto_ack=self.auto_ack, ttl_ms=TTL_MS)
+        consumer = group.consume(name, prefetch=prefetch, auto_ack=self.auto_ack, ttl=f"{TTL_MS}ms")
         async with consumer:
             with leaves:
                 await self._iterate(consumer)

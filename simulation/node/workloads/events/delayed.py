@@ -23,6 +23,7 @@ from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, Re
 from simulation.violation import Violation
 from tremula.client import TrioClient
 from tremula.events.event import Event
+from tremula.values.units import as_duration
 
 CLIENTS = 3
 NUMBER_FROM = 700  # each client number identifies a simulated host
@@ -178,16 +179,20 @@ class DelayedEventsClient(LoopingClient[DelayedEvents]):
         messages = [message]
         timeout_ms = self.timeout_ms()
         if verb == "publish":
-            request: Awaitable[Any] = client.request("publish", message.item, timeout_ms=timeout_ms)
+            request: Awaitable[Any] = client.request(
+                "publish", message.item, timeout=as_duration(timeout_ms)
+            )
         elif verb == "txn":
-            request = client.txn([], [["publish", *message.item]], timeout_ms=timeout_ms)
+            request = client.txn([], [["publish", *message.item]], timeout=as_duration(timeout_ms))
         else:
             lately = [
                 each for each in self.workload.messages[-RECENT_MESSAGES:] if not each.is_delayed
             ]
             count = self.random.randint(0, BATCH_MAX - 1)
             messages += [self.random.choice(lately or messages) for _ in range(count)]
-            request = client.publish_all([m.item for m in messages], timeout_ms=timeout_ms)
+            request = client.publish_all(
+                [m.item for m in messages], timeout=as_duration(timeout_ms)
+            )
         names = " ".join(each.name for each in messages)
         answer = await self._attempt(f"{verb} {names}", request, messages)
         if answer.is_ok:
@@ -198,7 +203,7 @@ class DelayedEventsClient(LoopingClient[DelayedEvents]):
 
     async def _delay(self, client: TrioClient, message: Message) -> None:
         args = [*message.item, message.delay_ms, message.at_ms]
-        request = client.request("publish_later", args, timeout_ms=self.timeout_ms())
+        request = client.request("publish_later", args, timeout=as_duration(self.timeout_ms()))
         what = f"publish later {message.name} {message.delay_ms} {message.at_ms}"
         answer = await self._attempt(what, request, [message])
         if answer.is_ok:
@@ -208,7 +213,7 @@ class DelayedEventsClient(LoopingClient[DelayedEvents]):
         assert message.result is not None, "checked by the caller"
         number = len(message.cancels)
         message.cancels.append(Outcome.OPEN)
-        request = client.cancel_delayed(message.result, timeout_ms=self.timeout_ms())
+        request = client.cancel_delayed(message.result, timeout=as_duration(self.timeout_ms()))
         answer = await self.call_or_disconnect(f"cancel {message.name}", request)
         message.cancels[number] = answer.result if answer.is_ok else answer.outcome
         if answer.is_ok:

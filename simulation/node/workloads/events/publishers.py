@@ -27,6 +27,7 @@ from simulation.node.workloads.submissions import DELETE, WRITE, Planned, Submis
 from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.protocol import IDEMPOTENT
+from tremula.values.units import as_duration
 
 PUBLISHERS = 3
 NUMBER_FROM = 500  # each client number identifies a simulated host
@@ -79,7 +80,9 @@ class Publisher(LoopingClient[Publishers]):
 
         async def send(name: str, arguments: list[Any]) -> RequestResult:
             timeout_ms = self.timeout_ms()
-            request = client.request(name, arguments, timeout_ms=timeout_ms, trace=submission.trace)
+            request = client.request(
+                name, arguments, timeout=as_duration(timeout_ms), trace=submission.trace
+            )
             return await self.call(f"{verb} {submission.name} of {count}", request)
 
         if self.random.random() < REPEATED_SHARE and not self.workload.has_short_windows:

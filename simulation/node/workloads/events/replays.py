@@ -32,6 +32,7 @@ from simulation.violation import Violation
 from tremula.client import TrioClient
 from tremula.client.api.groups.delivery import Delivery
 from tremula.events.event import Event, GroupData, RedriveData, ReplayData
+from tremula.values.units import as_duration
 
 TOPIC = "work.again"
 REPLAYED = "hooks.group.event_replayed"
@@ -269,14 +270,16 @@ class ReplayOperator(LoopingClient[Replays]):
         replay = RequestedReplay(target.group, first, random.choice([None, last, last]), options)
         self.workload.replays.append(replay)
         args = [replay.group, replay.from_revision, replay.to_revision, options]
-        request = client.request("replay.start", args, timeout_ms=self.timeout_ms())
+        request = client.request("replay.start", args, timeout=as_duration(self.timeout_ms()))
         response = await self.call(f"replay {args}", request)
         replay.outcome = response.outcome
         if response.is_ok:
             replay.id = response.result
 
     async def _cancel(self, client: TrioClient, replay: RequestedReplay) -> None:
-        request = client.request("replay.cancel", [replay.id], timeout_ms=self.timeout_ms())
+        request = client.request(
+            "replay.cancel", [replay.id], timeout=as_duration(self.timeout_ms())
+        )
         response = await self.call(f"cancel replay {replay.id}", request)
         if response.is_ok and response.result:
             if replay.was_cancelled:
@@ -285,10 +288,12 @@ class ReplayOperator(LoopingClient[Replays]):
 
     async def _redrive(self, client: TrioClient, target: ReplayedGroup) -> None:
         group = client.group(target.group)
-        found = await self.call("letters", group.dead_letters(timeout_ms=self.timeout_ms()))
+        found = await self.call(
+            "letters", group.dead_letters(timeout=as_duration(self.timeout_ms()))
+        )
         letters = [letter["revision"] for letter in found.result or []]
         if letters:
             chosen = self.random.sample(letters, self.random.randint(1, len(letters)))
-            request = group.redrive(chosen, timeout_ms=self.timeout_ms())
+            request = group.redrive(chosen, timeout=as_duration(self.timeout_ms()))
             response = await self.call(f"redrive {target.group} {chosen}", request)
             target.record_redrive(response.result or [])

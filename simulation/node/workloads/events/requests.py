@@ -51,6 +51,7 @@ from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
+from tremula.values.units import as_duration
 
 NUMBER_FROM: Final = 1_100  # each client number identifies a simulated host
 REQUESTERS, RESPONDERS = 2, 2
@@ -286,11 +287,17 @@ class Requester(LoopingClient[Requests]):
             message_id = payload.decode() if kind < 0.25 else None
             for _ in range(2 if message_id else 1):
                 waiting = client.emit_and_wait(
-                    topic, payload, key=key, message_id=message_id, timeout_ms=question.within_ms
+                    topic,
+                    payload,
+                    key=key,
+                    message_id=message_id,
+                    timeout=as_duration(question.within_ms),
                 )
                 await self._fetch(question, f"request {payload.decode()}", waiting)
         else:
-            request = client.emit(topic, payload, key=key, reply_within_ms=question.within_ms)
+            request = client.emit(
+                topic, payload, key=key, reply_within=as_duration(question.within_ms)
+            )
             response = await self.call(f"emit {payload.decode()}", request)
             if not response.is_ok:
                 return
@@ -434,7 +441,10 @@ class Responder(FollowingClient[Requests]):
         reply = self.workload.record_reply(request, f"client-{self.number}")
         try:
             is_accepted = await self._client.respond(
-                request.revision, reply, timeout_ms=random.choice(TIMEOUTS_MS), **_metadata(reply)
+                request.revision,
+                reply,
+                timeout=as_duration(random.choice(TIMEOUTS_MS)),
+                **_metadata(reply),
             )
         except TremulaError as error:
             world.record(f"client-{self.number}", f"{reply.decode()}: {error.code}")

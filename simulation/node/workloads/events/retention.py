@@ -30,6 +30,7 @@ from tremula.client import TrioClient
 from tremula.client.api.events.subscription import Subscription
 from tremula.errors import TremulaError
 from tremula.events.event import Event
+from tremula.values.units import as_duration
 
 HELD, FREE = TOPICS = ["kept.held", "kept.free"]
 PATTERN = "kept.*"
@@ -241,7 +242,7 @@ class Reader(LoopingClient[Retention]):
 
     async def _publish(self, client: TrioClient, first: int, last: int) -> None:
         items = [[FREE, None, b""]] * self.random.randint(1, BATCH_MAX)
-        request = client.publish_batch(items, timeout_ms=self.timeout_ms())
+        request = client.publish_batch(items, timeout=as_duration(self.timeout_ms()))
         await self.call(f"publish {len(items)} to {FREE}", request)
 
     async def _get(self, client: TrioClient, first: int, last: int) -> None:
@@ -249,7 +250,7 @@ class Reader(LoopingClient[Retention]):
         wanted = self.workload.events(first)[:1]
         if wanted:
             gone = set(self.workload.removed)
-            request = client.event(wanted[0].revision, timeout_ms=self.timeout_ms())
+            request = client.event(wanted[0].revision, timeout=as_duration(self.timeout_ms()))
             response = await self.call(f"event {wanted[0].revision}", request)
             if response.is_ok:
                 self._check_result(
@@ -264,7 +265,7 @@ class Reader(LoopingClient[Retention]):
         while True:
             request = client.query_events(
                 pattern=PATTERN, from_revision=first, to_revision=last, cursor=cursor,
-                limit=limit, descending=descending, timeout_ms=self.timeout_ms(),
+                limit=limit, descending=descending, timeout=as_duration(self.timeout_ms()),
             )  # fmt: skip
             response = await self.call(f"query {first}-{last} at {cursor}", request)
             if not response.is_ok:
@@ -279,7 +280,10 @@ class Reader(LoopingClient[Retention]):
         """Read a part of the log, which must have no gaps."""
         gone = set(self.workload.removed)
         request = client.read_events(
-            first, pattern=PATTERN, limit=self.random.choice([5, 50]), timeout_ms=self.timeout_ms()
+            first,
+            pattern=PATTERN,
+            limit=self.random.choice([5, 50]),
+            timeout=as_duration(self.timeout_ms()),
         )
         response = await self.call(f"read from {first}", request)
         if response.is_ok:

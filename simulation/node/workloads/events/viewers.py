@@ -22,6 +22,7 @@ from tremula.client.connection.link import Link
 from tremula.effects import publish
 from tremula.errors import Compacted, TremulaError, Unauthorized
 from tremula.events.event import Event
+from tremula.values.units import as_duration
 
 NUMBER_FROM: Final = 3_700  # each client number identifies a simulated host
 TOPIC: Final = "rooms"
@@ -73,7 +74,7 @@ class Publisher(LoopingClient[Viewers]):
         if self.random.random() < LARGE_SHARE:
             keys[1:1] = ["other"] * KEY_SCAN_EVENTS_MAX
         batch = [publish(TOPIC, b"", key=key) for key in keys]
-        request = client.publish_batch(batch, timeout_ms=self.timeout_ms())
+        request = client.publish_batch(batch, timeout=as_duration(self.timeout_ms()))
         await self.call(f"publish {len(batch)}", request)
 
 

@@ -37,6 +37,7 @@ from tremula.client import TrioClient
 from tremula.effects import Effect, delete, emit, publish, put
 from tremula.events.event import VALUE_OR_PAYLOAD, Event, ReplayData, WriteData
 from tremula.runtime.loading.registry import Registry
+from tremula.values.units import as_duration
 
 NUMBER: Final = 1_600  # each client number identifies a simulated host
 EVENTS, AUDIT, KEYS = "forward", "forward-audit", "mirror"
@@ -320,7 +321,7 @@ class Exporter(LoopingClient[Forwards]):
     def _put(self, key: str, ttl_ms: int | None = None) -> Effect:
         self._count += 1
         self.workload.written.add((key, b"%d" % self._count))
-        return put(key, b"%d" % self._count, ttl_ms=ttl_ms)
+        return put(key, b"%d" % self._count, ttl=as_duration(ttl_ms))
 
     def _draw(self, cause: str | None) -> Effect:
         """Draw a write or an event. `cause` makes it look forwarded from other clusters."""
@@ -338,7 +339,7 @@ class Exporter(LoopingClient[Forwards]):
             path = random.choice(("west", "north west", "elsewhere west"))
             return publish(topic, payload, headers={ORIGIN: f"west-{self._count}", PATH: path})
         if chance < 0.7:
-            return emit(topic, payload, reply_within_ms=100)
+            return emit(topic, payload, reply_within="100ms")
         if chance < 0.73:
             return publish(topic, POISON)
         return publish(

@@ -19,7 +19,7 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.events.publishers import IMPOSSIBLE_REVISION
 from simulation.node.workloads.handler_checks import floor_of, work
 from tremula import effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.effects import Effect
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
@@ -89,7 +89,7 @@ class Controller(RoundsClient[Controls]):
 
     ROUNDS = 10
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         random = self.random
         events = [[TOPIC, key, b""] for key in random.choices(KEYS, k=random.randint(1, 5))]
         published = await self.send(client, "publish_batch", events)
@@ -101,7 +101,7 @@ class Controller(RoundsClient[Controls]):
         for request in requests:
             await self.send(client, *request)
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         for request in STARTS:
             await self.send(client, *request)
         return self.workload.has_caught_up()

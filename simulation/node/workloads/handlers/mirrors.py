@@ -33,6 +33,7 @@ from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.runner.protocol import AttemptRequest
+from tremula.values.units import as_duration
 
 WRITER: Final = 2_810  # client numbers; each number is a simulated host
 WORKERS: Final = (2_811, 2_812)
@@ -186,7 +187,7 @@ class MirroredKeyWriter(RoundsClient[Mirrors]):
         if self.random.random() < SERIES_PROBABILITY:
             async with trio.open_nursery() as nursery:
                 for key in self.random.sample(CHANGING_KEYS, 3):
-                    put = client.put(key, next(self._values), timeout_ms=TIMEOUTS_MS[0])
+                    put = client.put(key, next(self._values), timeout=as_duration(TIMEOUTS_MS[0]))
                     nursery.start_soon(self.call, "put in a series", put)
 
     def _change(self, key: str) -> effects.Effect:

@@ -43,7 +43,7 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import check_key_order, check_once
 from simulation.violation import Violation
 from tremula import CallExpired, CallFailed, Decline, HookGroup, WithEffects, effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import DefiniteError, TremulaError
 from tremula.events import sources
 from tremula.events.event import Event
@@ -199,7 +199,7 @@ class ProgramWriter(RoundsClient[Programs]):
 
     ROUNDS = 5
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """See `RoundsClient`."""
         random = self.random
         keys = random.choice(("k", "kl", "klmnop"))
@@ -230,7 +230,7 @@ class ProgramWriter(RoundsClient[Programs]):
         outcomes[number] = []
         return Call(number, self.random.choice(("single", *FUNCTIONS)), program, key, timeout_ms)
 
-    async def _call(self, client: Client, call: Call) -> object:
+    async def _call(self, client: TrioClient, call: Call) -> object:
         """Call a program, and once more if the outcome is unknown. Return the outcome."""
         has_key = self.workload.has_idempotency_keys
         outcome: object = None
@@ -259,7 +259,7 @@ class ProgramWriter(RoundsClient[Programs]):
             self.workload.settled.append(call)
         return outcome
 
-    async def _repeat(self, client: Client, call: Call) -> None:
+    async def _repeat(self, client: TrioClient, call: Call) -> None:
         """Use a call's idempotency key again. The model compares the results."""
         # Sleeping machines can use up the window of a key. One more sleep takes up to a third.
         has_expired = self.world.time_s() > ServerLimits().idempotency_window_ms / 1000 / 2
@@ -272,7 +272,7 @@ class ProgramWriter(RoundsClient[Programs]):
         if isinstance(outcome, TremulaError) and outcome.code == "idempotency_key_reused":
             raise Violation(f"call {call.number} does not match its own idempotency key")
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """Run the probes."""
         read = [["read", programs.KEYS[0]]]
         probe = await self._publish(client, PROBE, read)
@@ -290,7 +290,7 @@ class ProgramWriter(RoundsClient[Programs]):
         await self._provoke_races(client)
         return True
 
-    async def _provoke_races(self, client: Client) -> None:
+    async def _provoke_races(self, client: TrioClient) -> None:
         await self._call(client, self._new_call([], LATE, int(2_000 * SLOW_S)))
         guard = [["guard", programs.GUARDED[0]]]
         rivals = [effects.publish(programs.TOPICS + name, guard, key=PROBE) for name in HANDLERS]
@@ -307,7 +307,7 @@ class ProgramWriter(RoundsClient[Programs]):
         options = self.world.options
         return 0.02 + 10 * sum(options.latency_s) + 4 * sum(options.fsync_s)
 
-    async def _probe_latency(self, client: Client) -> None:
+    async def _probe_latency(self, client: TrioClient) -> None:
         """Check that one of several calls takes no longer than the I/O of two commits."""
         limit_s = self._two_commits_s()
         while self.workload.runs[QUICK] < PROBE_RUNS_MAX:
@@ -318,7 +318,7 @@ class ProgramWriter(RoundsClient[Programs]):
             await trio.sleep(WRITE_PAUSE_S)
         raise Violation(f"effects wait for a timer: no call has returned within {limit_s:.3f} s")
 
-    async def _probe_timer(self, client: Client) -> None:
+    async def _probe_timer(self, client: TrioClient) -> None:
         """Check that one of several timers is punctual.
 
         For the model, it replaces a timer, and cancels one that waits and one that runs.
@@ -344,7 +344,7 @@ class ProgramWriter(RoundsClient[Programs]):
                 return
         raise Violation(f"timers are late: none has started within {limit_s:.3f} s of its time")
 
-    async def _probe_stuck(self, client: Client) -> None:
+    async def _probe_stuck(self, client: TrioClient) -> None:
         """Check that a program that can never commit does not block another one."""
         key, runs = programs.KEYS[0], self.workload.runs
         stuck = await self._publish(client, STUCK, [["read", key]])
@@ -357,7 +357,7 @@ class ProgramWriter(RoundsClient[Programs]):
             await self._change(client, STUCK_S / 4)
         self.workload.is_stuck = False
 
-    async def _publish(self, client: Client, key: str, program: programs.Program) -> int:
+    async def _publish(self, client: TrioClient, key: str, program: programs.Program) -> int:
         event = effects.publish(f"{programs.TOPICS}single", program, key=key)
         while True:
             response = await self.send(client, event.name, *event.arguments)
@@ -365,7 +365,7 @@ class ProgramWriter(RoundsClient[Programs]):
                 return int(response.result)
             await trio.sleep(WRITE_PAUSE_S)
 
-    async def _change(self, client: Client, pause_s: float) -> None:
+    async def _change(self, client: TrioClient, pause_s: float) -> None:
         await self.send(client, "increment", programs.KEYS[0], 1)
         await trio.sleep(pause_s)
 

@@ -23,7 +23,7 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import check_key_order, check_once
 from simulation.violation import Violation
 from tremula import effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
@@ -97,13 +97,13 @@ class Publisher(RoundsClient[SeriesWorkload]):
 
     ROUNDS = 5
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """See `RoundsClient`."""
         random = self.random
         keys = random.choices(random.choice(("a", "ab", "abcdefgh")), k=BURST)
         events = [effects.publish(TOPIC, random.choice(PLANS), key=key) for key in keys]
         await self.send(client, "txn", [], effects.items(events), [])
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """See `RoundsClient`."""
         return True

@@ -23,6 +23,7 @@ from tremula.client import TrioClient
 from tremula.effects import publish, submit
 from tremula.errors import JobFailed, Rejected, TremulaError
 from tremula.events.event import Event, JobData
+from tremula.values.units import as_duration
 
 NUMBER_FROM = 900  # each client number identifies a simulated host
 PRODUCERS, WORKERS = 2, 3
@@ -110,7 +111,7 @@ class JobProducer(LoopingClient[Jobs]):
     async def operate(self, client: TrioClient) -> None:
         random, jobs = self.random, self.workload
         if not jobs.is_defined:
-            request = client.request("queue.define", [QUEUE, OPTIONS], timeout_ms=1_000)
+            request = client.request("queue.define", [QUEUE, OPTIONS], timeout="1s")
             jobs.is_defined = (await self.call("define", request)).is_ok
             return
         key = random.choice(KEYS)
@@ -126,7 +127,7 @@ class JobProducer(LoopingClient[Jobs]):
         before = 0 if node is None else node.machine.revision
         kind = random.choice(list(kinds))
         effect = submit(QUEUE, f"{kind}.{key}", random.randrange(2), **kinds[kind])
-        request = client.request(*effect, timeout_ms=self.timeout_ms())
+        request = client.request(*effect, timeout=as_duration(self.timeout_ms()))
         response = await self.call(f"submit {kind}.{key}", request)
         if not response.is_ok:
             return
@@ -177,7 +178,7 @@ class Worker(RestartingClient[Jobs]):
             if chance < 0.1:
                 await job.fail("a planned failure")
             elif chance < 0.15:
-                await job.snooze(delay_ms=300)
+                await job.snooze(delay="300ms")
             elif chance < 0.17:
                 jobs.dead_lettered.add(job.id)
                 await job.give_up("a planned dead letter")

@@ -24,6 +24,7 @@ from tremula import effects
 from tremula.client import TrioClient, TrioLease
 from tremula.errors import TremulaError
 from tremula.events.event import Event, WriteData
+from tremula.values.units import as_duration
 
 CLIENTS = 3
 NUMBER_FROM = 1_100  # each client number identifies a simulated host
@@ -87,9 +88,9 @@ def has_leases(world: Environment) -> bool:
 async def _probe_leases(client: TrioClient) -> None:
     """Check that a renewed lease stays, and that an abandoned one expires on time."""
     kept, abandoned = f"{PREFIX}kept", f"{PREFIX}abandoned"
-    async with client.lease(ttl_ms=PROBE_TTL_MS) as lease:
+    async with client.lease(ttl=f"{PROBE_TTL_MS}ms") as lease:
         await client.put(kept, f"{lease.id:x}", lease=lease)
-        lease_id = await client.leases.grant(ttl_ms=PROBE_TTL_MS)
+        lease_id = await client.leases.grant(ttl=f"{PROBE_TTL_MS}ms")
         due_s = trio.current_time() + PROBE_TTL_MS / 1000 + LATE_S_MAX
         await client.put(abandoned, f"{lease_id:x}", lease=lease_id)
         await trio.sleep_until(due_s)
@@ -114,13 +115,13 @@ class LeaseClient(FaultyClient[LeasesWorkload]):
         random = self.random
         with suppress(TremulaError):  # the model checks the results of all requests
             if random.random() < 0.3:
-                lease_id = await client.leases.grant(ttl_ms=ttl_ms)
+                lease_id = await client.leases.grant(ttl=as_duration(ttl_ms))
                 await self._write(client, lease_id)
                 await trio.sleep(ttl_ms / 1000 * random.uniform(0.9, 1.05))
                 await client.leases.renew(lease_id)
                 await self._write(client, lease_id)
                 return
-            async with client.lease(ttl_ms=ttl_ms) as lease:
+            async with client.lease(ttl=as_duration(ttl_ms)) as lease:
                 self.record(f"holds {lease}")
                 self.maybe_fail(ttl_ms, ttl_ms / 1000)
                 async with trio.open_nursery() as nursery:

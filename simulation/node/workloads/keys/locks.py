@@ -30,6 +30,7 @@ from tremula.client import TrioClient
 from tremula.client.api.locks import Lock
 from tremula.errors import LockLost, LockTimeout, TremulaError
 from tremula.events.event import Event
+from tremula.values.units import as_duration
 
 CLIENTS = 3
 NUMBER_FROM = 1_200  # each client number identifies a simulated host
@@ -130,15 +131,15 @@ async def _probe_handover(client: TrioClient) -> None:
     acquired = trio.Event()
 
     async def wait() -> None:
-        async with client.lock(PROBE, ttl_ms=TTLS_MS[-1]):
+        async with client.lock(PROBE, ttl=as_duration(TTLS_MS[-1])):
             acquired.set()
 
     async with trio.open_nursery() as nursery:
-        async with client.lock(PROBE, ttl_ms=TTLS_MS[-1]):
+        async with client.lock(PROBE, ttl=as_duration(TTLS_MS[-1])):
             nursery.start_soon(wait)
             due_s = trio.current_time() + PROBE_TIMEOUT_MS / 1000
             with suppress(LockTimeout):
-                await client.lock(PROBE, timeout_ms=PROBE_TIMEOUT_MS).acquire()
+                await client.lock(PROBE, timeout=f"{PROBE_TIMEOUT_MS}ms").acquire()
             if not due_s <= trio.current_time() <= due_s + HANDOVER_S_MAX:
                 raise Violation(f"a timeout was {trio.current_time() - due_s:+.3f} s off")
             if len(queue := await client.contenders(PROBE)) != 2:
@@ -151,7 +152,7 @@ async def _probe_handover(client: TrioClient) -> None:
 
 async def _release_to_expired_waiter(client: TrioClient) -> None:
     """Release a lock just after its waiter's lease has ended, when its key may still be there."""
-    async with client.lock(PROBE, ttl_ms=TTLS_MS[-1]):
+    async with client.lock(PROBE, ttl=as_duration(TTLS_MS[-1])):
         key = f"{PROBE}/{client.random.getrandbits(62) + 1:x}"
         options = {"kind": "lock", "limit": 1, "wait": True}
         await client.request("lock.acquire", [key, b"", TTLS_MS[0], options])
@@ -184,10 +185,14 @@ class LockClient(FaultyClient[Locks]):
     def _lock(self, client: TrioClient, name: str, ttl_ms: int) -> Lock:
         timeout_ms = self.random.choice(TIMEOUTS_MS)
         if name == ELECTION:
-            return client.election(name).campaign(b"0", ttl_ms=ttl_ms, timeout_ms=timeout_ms)
+            return client.election(name).campaign(
+                b"0", ttl=as_duration(ttl_ms), timeout=as_duration(timeout_ms)
+            )
         if name == SEMAPHORE:
-            return client.semaphore(name, LIMITS[name], ttl_ms=ttl_ms, timeout_ms=timeout_ms)
-        return client.lock(name, ttl_ms=ttl_ms, timeout_ms=timeout_ms)
+            return client.semaphore(
+                name, LIMITS[name], ttl=as_duration(ttl_ms), timeout=as_duration(timeout_ms)
+            )
+        return client.lock(name, ttl=as_duration(ttl_ms), timeout=as_duration(timeout_ms))
 
     async def _work(self, client: TrioClient, held: TrioHeldLock) -> None:
         """Write as a careless holder would: without a check, and once more much too late."""

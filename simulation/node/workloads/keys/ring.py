@@ -16,6 +16,7 @@ from simulation.violation import Violation
 from tremula.client import TrioClient
 from tremula.events.event import Event, WriteData
 from tremula.protocol import LINEARIZABLE, LOCAL
+from tremula.values.units import as_duration
 
 CLIENTS = 3
 NUMBER_FROM = 300  # each client number identifies a simulated host
@@ -98,7 +99,12 @@ class RingClient(LoopingClient[Ring]):
         while more:
             floor = self.workload.submissions.newest
             request = client.range(
-                KEYS[0], END, limit=limit, after=after, level=level, timeout_ms=self.timeout_ms()
+                KEYS[0],
+                END,
+                limit=limit,
+                after=after,
+                level=level,
+                timeout=as_duration(self.timeout_ms()),
             )
             response = await self.call(f"range {level} after {after}", request)
             if not response.is_ok:
@@ -110,7 +116,9 @@ class RingClient(LoopingClient[Ring]):
             after = entries[-1].key if entries else None
 
     async def _read_in_transaction(self, client: TrioClient) -> None:
-        request = client.txn([], [["get", key] for key in KEYS], timeout_ms=self.timeout_ms())
+        request = client.txn(
+            [], [["get", key] for key in KEYS], timeout=as_duration(self.timeout_ms())
+        )
         response = await self.call("read all", request)
         if response.is_ok:
             rows = response.result[1]
@@ -121,7 +129,7 @@ class RingClient(LoopingClient[Ring]):
         number = self.random.randrange(SIZE)
         numbers, rows = [number], []
         for _ in range(3):
-            request = client.get(KEYS[number], timeout_ms=self.timeout_ms())
+            request = client.get(KEYS[number], timeout=as_duration(self.timeout_ms()))
             response = await self.call(f"get {KEYS[number]}", request)
             if not response.is_ok:
                 return
@@ -149,7 +157,9 @@ class RingClient(LoopingClient[Ring]):
         """Submit a transaction. Return whether its comparisons held, or None after an error."""
         args = [compares, submission.items]
         timeout_ms = self.timeout_ms()
-        request = client.request("txn", args, timeout_ms=timeout_ms, trace=submission.trace)
+        request = client.request(
+            "txn", args, timeout=as_duration(timeout_ms), trace=submission.trace
+        )
         what = f"txn {submission.name} {[(key, value) for _, key, value in submission.planned]}"
         response = await self.call(what, request)
         if not response.is_ok:

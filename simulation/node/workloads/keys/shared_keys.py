@@ -18,6 +18,7 @@ from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, Loop
 from simulation.node.workloads.submissions import WRITE
 from tremula.client import TrioClient
 from tremula.events.event import WriteData
+from tremula.values.units import as_duration
 
 NUMBERS = (5_100, 5_101)  # each client number identifies a simulated host
 KEYS = ("shared/a", "shared/b", "shared/c")
@@ -76,7 +77,7 @@ class Sharer(LoopingClient[SharedKeys]):
         await trio.sleep(random.random() * 2 * TTL_MS / 1000)
 
     async def _send_drawn(self, client: TrioClient, name: str) -> None:
-        request = client.request(name, self._draw_args(name), timeout_ms=TIMEOUTS_MS[0])
+        request = client.request(name, self._draw_args(name), timeout=as_duration(TIMEOUTS_MS[0]))
         await self.call(f"{name} in a burst", request)
 
     def _draw_args(self, name: str) -> list[object]:

@@ -23,6 +23,7 @@ from simulation.node.workloads.submissions import DELETE, WRITE, Submission, Sub
 from simulation.violation import Violation
 from tremula.client import TrioClient
 from tremula.events.event import DeleteData, Event, WriteData
+from tremula.values.units import as_duration
 
 CLIENTS = 3
 NUMBER_FROM = 200  # each client number identifies a simulated host
@@ -108,7 +109,9 @@ class TransactionsClient(LoopingClient[Transactions]):
 
     async def _read(self, client: TrioClient, key: str) -> None:
         operation = self._invoke(Kind.READ, key, None)
-        response = await self.call(f"get {key}", client.get(key, timeout_ms=self.timeout_ms()))
+        response = await self.call(
+            f"get {key}", client.get(key, timeout=as_duration(self.timeout_ms()))
+        )
         if response.is_ok:
             self._learn(key, response.result)
             self._history.ok(operation, self._value(key), trio.current_time())
@@ -154,7 +157,9 @@ class TransactionsClient(LoopingClient[Transactions]):
         """Send the transaction, and record what the response says about each key."""
         what = f"txn {submission.name} {' '.join(o.key for o in [*guarded, *others])}"
         timeout_ms = self.timeout_ms()
-        request = client.request("txn", args, timeout_ms=timeout_ms, trace=submission.trace)
+        request = client.request(
+            "txn", args, timeout=as_duration(timeout_ms), trace=submission.trace
+        )
         response = await self.call(what, request)
         submissions = self.workload.submissions
         if response.is_ok and response.result[0]:

@@ -21,6 +21,7 @@ from simulation.violation import Violation
 from tremula.client import TrioClient
 from tremula.client.api.events.subscription import Subscription
 from tremula.events.event import Event, ExpiryData, WriteData
+from tremula.values.units import as_duration
 
 CLIENTS = 3
 NUMBER_FROM = 400  # each client number identifies a simulated host
@@ -121,7 +122,9 @@ class TtlClient(LoopingClient[Ttl]):
             args = [key, name.encode(), ttl_ms]
         verb = "put" if len(args) > 1 else "delete"
         timeout_ms = self.timeout_ms()
-        request = client.request(verb, args, timeout_ms=timeout_ms, trace=submission.trace)
+        request = client.request(
+            verb, args, timeout=as_duration(timeout_ms), trace=submission.trace
+        )
         response = await self.call(f"{verb} {name} {key} {args[2:]}", request)
         revisions = [response.result] if response.result else []
         self.workload.submissions.end(submission, response.outcome, revisions)

@@ -19,6 +19,7 @@ from simulation.violation import Violation
 from tremula.client import TrioClient
 from tremula.client.api.jobs.work import worker as job_worker
 from tremula.jobs.definition import JobDispatcher, Policy
+from tremula.values.units import as_duration
 
 QUEUE: Final = "continued"
 VICTIM, STANDBY, OPERATOR = 7_113, 7_114, 7_115  # client numbers
@@ -53,7 +54,7 @@ class LostWorker:
         world = self._world
         world.record("world", f"a lost worker: {self._fault}, {self._function}")
         async with self._connect(OPERATOR) as client, trio.open_nursery() as nursery:
-            await client.queue(QUEUE).define(lease_ms=round(JOB_LEASE.seconds * 1000))
+            await client.queue(QUEUE).define(lease=as_duration(round(JOB_LEASE.seconds * 1000)))
             try:
                 await self._play(client, nursery)
             finally:
@@ -75,7 +76,7 @@ class LostWorker:
         else:
             await self._inject(client)
         await self._await_next_start()
-        await job.wait(timeout_ms=60_000)
+        await job.wait(timeout="1m")
         self._check(await client.request("job.show", [QUEUE, job.id]))
 
     async def _inject(self, client: TrioClient) -> None:

@@ -158,7 +158,9 @@ class Troubles:
         async def call() -> None:
             topic = "probes.troubled.overloaded"
             with suppress(CallExpired):
-                await client.call(NAME, b"", topic=topic, key="hot", timeout_ms=OVERLOAD_TIMEOUT_MS)
+                await client.call(
+                    NAME, b"", topic=topic, key="hot", timeout=f"{OVERLOAD_TIMEOUT_MS}ms"
+                )
                 served_at.append(trio.current_time())
 
         async with trio.open_nursery() as nursery:

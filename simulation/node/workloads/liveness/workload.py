@@ -264,7 +264,7 @@ class Prober(Actor[Liveness]):
             nursery.start_soon(self._collect_receipts, subscriber, self.world.revision() + 1)
             with self.workload.bounded("put", "the queue's definition"):
                 settings = {"lease_ms": round(JOB_LEASE.seconds * 1000)}
-                await client.request("queue.define", [NAME, settings], timeout_ms=TIMEOUT_MS)
+                await client.request("queue.define", [NAME, settings], timeout=f"{TIMEOUT_MS}ms")
             for turn in count():
                 if not self.workload.is_probing:
                     break
@@ -294,22 +294,22 @@ class Prober(Actor[Liveness]):
 
     async def _put(self, client: TrioClient, key: str) -> None:
         with self._probe(client, "put", key):
-            await client.put(key, b"", timeout_ms=TIMEOUT_MS)
+            await client.put(key, b"", timeout=f"{TIMEOUT_MS}ms")
 
     async def _call(self, client: TrioClient, key: str) -> None:
         """Call the hook, and wait for the timer that it sets."""
         with self._probe(client, "call", key):
-            await client.call(NAME, b"", topic="probes.call", key=key, timeout_ms=TIMEOUT_MS)
+            await client.call(NAME, b"", topic="probes.call", key=key, timeout=f"{TIMEOUT_MS}ms")
         with self._probe(client, "timer", key, due_in_s=TIMER_S):
             await self._receipts[key].wait()
 
     async def _publish(self, client: TrioClient, key: str) -> None:
         with self._probe(client, "event", key):
-            await client.publish("probes.event", b"", key=key, timeout_ms=TIMEOUT_MS)
+            await client.publish("probes.event", b"", key=key, timeout=f"{TIMEOUT_MS}ms")
             await self._receipts[key].wait()
 
     async def _submit(self, client: TrioClient, key: str) -> None:
         with self._probe(client, "job", key):
             name, arguments = effects.submit(NAME, "probe", key)
-            await client.request(name, arguments, timeout_ms=TIMEOUT_MS)
+            await client.request(name, arguments, timeout=f"{TIMEOUT_MS}ms")
             await self._receipts[key].wait()

@@ -22,6 +22,7 @@ from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
 from tremula.client import TrioClient
 from tremula.events.event import Event
+from tremula.values.units import as_duration
 
 NUMBER: Final = 1_730  # each client number identifies a simulated host
 LIMITS: Final = {
@@ -74,7 +75,9 @@ class Damaging(LoopingClient[Damage]):
             page = bytes([0xA0 + workload.faults]) * (state.PAGE_BYTES - 16)
             fault = WriteFault(self.random.choice(["lost", "flipped"]), "state.db", page)
             victim.damage_state(fault)
-            put = client.put(f"unread/{workload.faults}", page * 4, timeout_ms=self.timeout_ms())
+            put = client.put(
+                f"unread/{workload.faults}", page * 4, timeout=as_duration(self.timeout_ms())
+            )
             await self.call("put", put)
         await trio.sleep(self.random.uniform(0.2, 1))
 

@@ -11,6 +11,7 @@ import trio
 from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from tremula.client import TrioClient
+from tremula.values.units import as_duration
 
 NUMBER: Final = 1_710  # each client number identifies a simulated host
 
@@ -26,6 +27,8 @@ class Defragmenting(LoopingClient[Defrags]):
     """Starts a defragmentation of the node that it is connected to."""
 
     async def operate(self, client: TrioClient) -> None:
-        await self.call("defrag", client.request("defrag.start", timeout_ms=self.timeout_ms()))
+        await self.call(
+            "defrag", client.request("defrag.start", timeout=as_duration(self.timeout_ms()))
+        )
         await trio.sleep(self.random.uniform(0.5, 3))
         self.disconnect()

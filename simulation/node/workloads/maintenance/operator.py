@@ -121,7 +121,7 @@ class Operator(Workload):
         """Send a request until it succeeds, at most `tries` times."""
         for _ in range(tries):
             try:
-                await client.request(request, arguments, timeout_ms=TIMEOUT_MS)
+                await client.request(request, arguments, timeout=f"{TIMEOUT_MS}ms")
                 outcome = "done"
             except TremulaError as error:
                 outcome = error.code
@@ -130,6 +130,6 @@ class Operator(Workload):
                 return True
             if outcome == "member_leads":
                 with suppress(TremulaError):  # the next try repeats it if necessary
-                    await client.request("leader.transfer", [None], timeout_ms=TIMEOUT_MS)
+                    await client.request("leader.transfer", [None], timeout=f"{TIMEOUT_MS}ms")
             await trio.sleep(RETRY_S)
         return False

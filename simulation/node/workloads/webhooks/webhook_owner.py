@@ -50,6 +50,7 @@ from tremula.events.event import (
     RegisteredData,
     ReplayData,
 )
+from tremula.values.units import as_duration
 
 Step = Callable[["TrioClient"], Awaitable[None]]
 PATTERNS: Final = ("shop.*.*", "shop.order.>", "shop.*.created", "shop.order.*")
@@ -263,7 +264,7 @@ class Owner(LoopingClient[SharedState]):
         earlier = [each._replace(earliest_end_ms=0) for each in current.secrets]
         version = replace(current, secrets=[Secret(secret), *earlier])
         began_s = trio.current_time()
-        request = client.webhooks.rotate(self._name, overlap_ms=overlap_ms, secret=secret)
+        request = client.webhooks.rotate(self._name, overlap=as_duration(overlap_ms), secret=secret)
         response = await self._change("rotate", version, request)
         if not response.is_ok:
             return

@@ -23,7 +23,7 @@ from tremula.requests import REQUESTS, Kind
 
 MODULE = """
 from hooks.effects import put
-from hooks.registry import hook
+from tremula import hook
 
 
 @hook("orders.>", max_attempts=1)

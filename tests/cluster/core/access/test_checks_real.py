@@ -22,7 +22,7 @@ GRANTS = ["keys.write:own/", "leases.use"]
 def with_token(
     cluster: RealCluster, token: str, label: str
 ) -> AbstractAsyncContextManager[TrioClient]:
-    options = ClientOptions(token=token, timeout_ms=20_000)
+    options = ClientOptions(token=token, timeout="20s")
     return open_trio_client([cluster.endpoint(label)], tls=cluster.context(), options=options)
 
 

@@ -25,11 +25,11 @@ async def test_a_clock_that_is_an_hour_off_does_not_affect_expiry(
     cluster.nodes["b"].program = ("tests.harness.faults.wrong_clock", str(off_s))
     async with cluster, cluster.client("a", "c") as client:
         await make_leader(cluster, "a")
-        await client.put("long", b"", ttl_ms=10 * 60_000)
+        await client.put("long", b"", ttl=f"{10 * 60_000}ms")
         await expires(client, "under a right clock")
         await make_leader(cluster, "b")
         await expires(client, "under a wrong clock")
-        await client.put("half an hour", b"", ttl_ms=30 * 60_000)
+        await client.put("half an hour", b"", ttl=f"{30 * 60_000}ms")
         await make_leader(cluster, "a")
         await expires(client, "under a right clock again")
         assert await client.get("long") is not None
@@ -45,7 +45,7 @@ async def test_a_clock_that_is_an_hour_off_does_not_affect_expiry(
 async def expires(client: TrioClient, key: str) -> None:
     """Put a key with a TTL, wait until it expires, and check that it did not expire early."""
     before = time.monotonic()
-    await client.put(key, b"", ttl_ms=TTL_MS)
+    await client.put(key, b"", ttl=f"{TTL_MS}ms")
 
     async def gone() -> bool:
         return await client.get(key) is None

@@ -50,7 +50,7 @@ async def test_a_renewal_that_waited_at_a_paused_node_is_not_applied(tmp_path: P
                 await dying.leases.info(lease)
                 cluster.pause(follower)
                 with pytest.raises(TremulaError):
-                    await dying.leases.renew(lease, timeout_ms=1_500)
+                    await dying.leases.renew(lease, timeout="1500ms")
             before = (await client.leases.info(lease))["remaining_ms"]
             cluster.resume(follower)
             async with cluster.client(follower) as later:

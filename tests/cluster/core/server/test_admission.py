@@ -148,7 +148,7 @@ async def test_responding_needs_a_grant_for_the_request_topic() -> None:
             assert await client.respond(mine, b"1.20")
             assert await outcome(client, "respond", [other, b""]) == "topics.respond:>"
             with pytest.raises((Overloaded, Timeout)):  # the deadline can fall into a retry
-                await client.respond(other + 1, b"", timeout_ms=50)
+                await client.respond(other + 1, b"", timeout="50ms")
 
 
 async def test_each_write_is_authorized_separately() -> None:

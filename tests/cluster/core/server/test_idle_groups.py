@@ -30,7 +30,7 @@ async def idle_consumers(
         for number in range(count):
             arguments = [f"g{number}", f"t.{number}", 1, "earliest", 0, {"mode": mode}]
             await client.request("group.define", arguments)
-            consumers.append(client.group(f"g{number}").consume(ttl_ms=3_000))
+            consumers.append(client.group(f"g{number}").consume(ttl="3s"))
             consumers[-1].next_nowait()
         await until_idle(cluster, count)
         yield cluster, client, consumers
@@ -126,7 +126,7 @@ async def test_members_that_join_at_different_times_send_their_keepalives_togeth
     async with idle_consumers("partitioned", 1) as (cluster, _, (first,)):
         await trio.sleep(0.4)
         cluster.node.clock_ms = round(1000 * (trio.current_time() + first._clock_offset_s))
-        async with client_of(cluster) as other, other.group("g0").consume(ttl_ms=3_000) as second:
+        async with client_of(cluster) as other, other.group("g0").consume(ttl="3s") as second:
             await until(lambda: count_of(cluster, "group.keepalive") >= 6)
             apart_s = (second._keepalive_at - first._keepalive_at + 0.45) % 0.9 - 0.45
             assert abs(apart_s) < 0.2

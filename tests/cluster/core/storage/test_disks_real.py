@@ -20,6 +20,7 @@ from tests.harness.processes import NAMES, RealCluster
 from tests.harness.waiting import until
 from tremula.client import TrioClient
 from tremula.errors import DiskFull, NoLeader, Overloaded, Timeout, Unreachable
+from tremula.values.units import as_duration
 
 NEEDLE = b"N" * 300
 RECOVERY = ("remove the node", "add it again")
@@ -135,7 +136,7 @@ async def test_a_node_that_lost_entries_does_not_vote(tmp_path: Path, fault: str
         await cluster.kill(other)
         with trio.move_on_after(SILENCE_S):
             with pytest.raises((NoLeader, Timeout)):
-                await client.put("must not", b"x", timeout_ms=int(SILENCE_S * 2000))
+                await client.put("must not", b"x", timeout=as_duration(int(SILENCE_S * 2000)))
             raise AssertionError("it responded before it could know that it has no quorum")
         await cluster.start(other)
         await remove(client, "c")
@@ -168,7 +169,7 @@ async def test_an_old_copy_does_not_vote_and_all_disks_can_be_replaced(tmp_path:
         await until(lambda: cluster.status("c"), "c serves")
         async with cluster.client("c") as client:
             with pytest.raises((NoLeader, Timeout)):
-                await client.put("must not", b"x", timeout_ms=int(SILENCE_S * 1000))
+                await client.put("must not", b"x", timeout=as_duration(int(SILENCE_S * 1000)))
         assert "is a copy" in status["problem"]
         await cluster.kill("c")
         for name in "ac":
@@ -350,7 +351,7 @@ async def nothing_else_is_added(client: TrioClient) -> None:
             await client.request(name, args)
     for _ in range(100):
         try:
-            await client.request("txn", [[["k", "value", "=", value]], []], timeout_ms=20)
+            await client.request("txn", [[["k", "value", "=", value]], []], timeout="20ms")
         except NoLeader, Overloaded, Timeout, Unreachable:  # it may still be reconnecting
             pass
 

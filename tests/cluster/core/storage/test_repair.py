@@ -355,7 +355,7 @@ def test_another_release_is_not_compared() -> None:
 
 async def write(world: World, key: str = "written", value: bytes = b"") -> None:
     async with world.open_client(1_730, world.fork_random()) as client:
-        await client.put(key, value, timeout_ms=5_000)
+        await client.put(key, value, timeout="5s")
 
 
 async def flip_unread_page(world: World, *names: str) -> None:

@@ -45,7 +45,7 @@ async def test_a_moved_directory_is_repaired_and_a_node_without_a_state_votes(
         await cluster.kill("b")
         corrupt(node.data_dir / "state.db", b"SQLite format 3")
         await node.start()
-        await client.put("without b", b"", timeout_ms=60_000)
+        await client.put("without b", b"", timeout="1m")
         assert (node.data_dir / "damaged").exists()
         await cluster.start("b")
         await until(lambda: cluster.has_rows_of_peers("c"))

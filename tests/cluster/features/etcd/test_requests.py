@@ -123,8 +123,8 @@ async def test_veto_rules_see_each_key_and_kept_values() -> None:
 async def test_veto_rules_see_the_expiry_that_a_put_keeps() -> None:
     """A TTL keeps its time of expiry, and a lease may end at any time."""
     async with etcd_cluster() as cluster, client_of(cluster) as client:
-        await client.put("ttl", b"", ttl_ms=600_000)
-        await client.put("leased", b"", lease=await client.leases.grant(ttl_ms=600_000))
+        await client.put("ttl", b"", ttl="10m")
+        await client.put("leased", b"", lease=await client.leases.grant(ttl="10m"))
         await client.put("plain", b"")
         row = cluster.node.machine.get("ttl")
         assert row is not None

@@ -55,7 +55,7 @@ async def test_tasks_that_share_a_semaphore_take_turns(limit: int) -> None:
 async def test_a_waiter_that_gives_up_leaves_nothing_behind() -> None:
     """That holds for a try, a timeout, and a cancellation while its request is in flight."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
-        async with client.lock("x", timeout_ms=1):
+        async with client.lock("x", timeout="1ms"):
             assert await client.lock("x").try_acquire() is None
             with pytest.raises(LockTimeout):
                 await client.lock("x", timeout="50ms").acquire()

@@ -8,6 +8,7 @@ import pytest
 from cluster.gateway.etcd import messages as pb
 from tests.cluster.gateway.etcd.streams import GrpcStream
 from tests.harness.etcd.ports import LivePort
+from tremula.values.units import as_duration
 
 
 def test_both_apis_see_the_same_lease(port: LivePort) -> None:
@@ -52,7 +53,7 @@ def test_errors_are_those_of_etcd(port: LivePort) -> None:
 
 def test_renewals_get_their_responses_in_order(port: LivePort) -> None:
     """A lease that is gone has the TTL 0, and does not end the stream."""
-    ttls = {port.client.leases.grant(ttl_ms=ttl * 1000 + 500): ttl for ttl in (600, 700)}
+    ttls = {port.client.leases.grant(ttl=as_duration(ttl * 1000 + 500)): ttl for ttl in (600, 700)}
     ids = [*ttls, 404, 0, -1] * 300
     method = "Lease/LeaseKeepAlive"
     with closing(GrpcStream(port.etcd.port, method, pb.LeaseKeepAliveResponse)) as call:

@@ -20,7 +20,7 @@ def client_of(cluster: Cluster, *names: str) -> AbstractAsyncContextManager[Trio
         [(name, CLIENT_PORT) for name in names],
         network=cluster._run.site.links.at("client-200"),
         random=Random(1),
-        options=ClientOptions(timeout_ms=30_000),
+        options=ClientOptions(timeout="30s"),
     )
 
 

@@ -59,7 +59,7 @@ async def test_lists_have_names() -> None:
         revision = await client.publish("t", b"")
         (topic,) = (await client.topics()).topics
         assert (topic.name, topic.newest_revision) == ("t", revision)
-        await client.publish_later("later", b"", delay_ms=60_000)
+        await client.publish_later("later", b"", delay="1m")
         page = await client.delayed_events()
         assert ([event.topic for event in page.events], page.more) == (["later"], False)
 

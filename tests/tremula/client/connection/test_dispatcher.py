@@ -84,11 +84,11 @@ async def test_a_first_put_names_the_lost_majority(autojump_clock: MockClock) ->
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read_locally, client)
             with pytest.raises(NoMajority, match="within 300 ms; nothing was sent"):
-                await client.put("k", b"", timeout_ms=300)
+                await client.put("k", b"", timeout="300ms")
             node.leader = None
             node.drop_waiting()
             with pytest.raises(NoLeader):
-                await client.put("k", b"", timeout_ms=5_000)
+                await client.put("k", b"", timeout="5s")
             nursery.cancel_scope.cancel()
 
 

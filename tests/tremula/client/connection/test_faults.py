@@ -53,6 +53,7 @@ from tremula.errors import (
     VersionMismatch,
 )
 from tremula.net.dialer import Session
+from tremula.values.units import as_duration
 
 pytestmark = pytest.mark.idle_clock
 
@@ -117,7 +118,7 @@ async def test_random_faults_apply_nothing_twice(driver: str, seed: int) -> None
             for number in range(25):
                 key = f"{worker}/{number}"
                 try:
-                    await client.put(key, b"v", timeout_ms=random.choice((15, 5_000)))
+                    await client.put(key, b"v", timeout=as_duration(random.choice((15, 5_000))))
                 except DefiniteError:
                     refused.add(key)
                 except OutcomeUnknown:
@@ -272,9 +273,9 @@ async def test_no_leader_until_the_timeout_is_definite(driver: str) -> None:
         await client.put("k", b"0")
         cluster.node.leader = None
         with pytest.raises(NoLeader):
-            await client.put("k", b"1", timeout_ms=50)
+            await client.put("k", b"1", timeout="50ms")
         with pytest.raises(NoLeader):
-            await client.get("k", timeout_ms=50)
+            await client.get("k", timeout="50ms")
 
 
 async def test_no_leader_for_the_session_is_definite_too(driver: str) -> None:
@@ -282,7 +283,7 @@ async def test_no_leader_for_the_session_is_definite_too(driver: str) -> None:
     async with cluster_of(1) as cluster, client_of(driver, cluster, LONG_BACKOFF) as client:
         cluster.node.leader = None
         with pytest.raises(NoLeader):
-            await client.put("k", b"1", timeout_ms=50)
+            await client.put("k", b"1", timeout="50ms")
         cluster.node.leader = "a"
         assert await client.put("k", b"2") == 1
 
@@ -304,7 +305,7 @@ async def test_a_timeout_after_sending_is_an_unknown_outcome(driver: str) -> Non
         await client.put("k", b"0")
         cluster.node.held = True
         with pytest.raises(Timeout) as raised:
-            await client.put("k", b"1", timeout_ms=30)
+            await client.put("k", b"1", timeout="30ms")
         assert isinstance(raised.value, OutcomeUnknown)
         cluster.node.release()
         await until(lambda: cluster.node.machine.revision == 2)
@@ -360,7 +361,7 @@ async def test_an_unreachable_cluster_is_a_definite_error(driver: str) -> None:
         cluster.cut()
         await until(lambda: client.node is None)
         with pytest.raises(Unreachable) as raised:
-            await client.put("k", b"1", timeout_ms=50)
+            await client.put("k", b"1", timeout="50ms")
         assert "Connection refused" in raised.value.detail
         assert isinstance(raised.value, DefiniteError)
 
@@ -370,7 +371,7 @@ async def until_reads_fail(client: TrioClient, error: type[Exception], text: str
 
     async def has_failed() -> bool:
         with pytest.raises((Unreachable, error)) as caught:
-            await client.get("k", timeout_ms=100)
+            await client.get("k", timeout="100ms")
         return isinstance(caught.value, error) and text in str(caught.value)
 
     await until(has_failed, f"{error.__name__}: {text}")

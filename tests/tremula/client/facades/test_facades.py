@@ -303,7 +303,7 @@ def test_many_threads_share_a_blocking_client(host_and_port: Endpoint) -> None:
 
 def test_an_unreachable_cluster_raises(host_and_port: Endpoint) -> None:
     """The call raises the trio client's error within its timeout."""
-    options = ClientOptions(timeout_ms=200)
+    options = ClientOptions(timeout="200ms")
     with (
         blocking.open_client([("127.0.0.1", 1)], options=options) as client,
         pytest.raises(Unreachable),

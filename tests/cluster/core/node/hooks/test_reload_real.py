@@ -11,7 +11,7 @@ import trio
 from tests.harness.growing_files import complete_lines
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.publisher import payload
 
 SETTINGS = """
@@ -25,7 +25,7 @@ watch_files = {watch}
 MODULE = """
 import os
 import trio
-from hooks.registry import HookContext, hook
+from tremula import HookContext, hook
 
 @hook("work.>", name="worker", start="earliest", timeout="5s", loop="trio")
 async def worker(context: HookContext) -> None:
@@ -64,7 +64,7 @@ def runs(folder: Path) -> list[tuple[int, str]]:
     return [(int(revision), edition) for revision, edition in lines]
 
 
-async def publishing(client: Client, published: list[int], stop: trio.Event) -> None:
+async def publishing(client: TrioClient, published: list[int], stop: trio.Event) -> None:
     """Publish events for several keys until `stop` is set."""
     while not stop.is_set():
         key = f"k{len(published) % 40}"
@@ -183,7 +183,7 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
         assert reported[2][1] == ["handler added added"]
 
 
-async def reloads(client: Client, count: int) -> list[tuple[bool, list[str]]]:
+async def reloads(client: TrioClient, count: int) -> list[tuple[bool, list[str]]]:
     """Wait for `count` reload events, and return whether each was accepted and what changed."""
 
     async def ask() -> list[dict[str, Any]] | None:

@@ -14,7 +14,7 @@ CALL = ("hook.call", "t", "k", b"", None, None, "h", 1_000)
 
 
 def timer(key: str) -> Effect:
-    return publish_later("t", b"", key=key, delay_ms=0, name="n")
+    return publish_later("t", b"", key=key, delay="0s", name="n")
 
 
 def fire(driver: Driver) -> list[tuple[str, str | None]]:

@@ -57,7 +57,7 @@ async def test_an_invalid_traceparent_is_rejected_by_client_and_node() -> None:
 async def test_delays_are_listed_and_cancelled() -> None:
     """The listing has pages and omits cancelled events."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
-        first = await client.publish_later("t", b"p", delay_ms=60_000, key="k")
+        first = await client.publish_later("t", b"p", delay="1m", key="k")
         second = await client.publish_later("u", b"", at_ms=10**9, message_id="m")
         assert await client.publish_later("u", b"", at_ms=10**9, message_id="m") == second
         page, more = await client.delayed_events(limit=1)

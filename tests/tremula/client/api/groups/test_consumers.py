@@ -88,7 +88,7 @@ async def test_a_lost_session_invalidates_in_flight_deliveries(
 ) -> None:
     """The ack is fenced. The consumer rejoins and the event is redelivered."""
     async with cluster_with_group(mode, 3) as (_, client):
-        consumer = client.group("g").consume(auto_ack=False, ttl_ms=600)
+        consumer = client.group("g").consume(auto_ack=False, ttl="600ms")
         async with consumer:
             delivery = await anext(consumer)
             await client.request("group.leave", [consumer.member])
@@ -165,7 +165,7 @@ async def test_a_failed_join_affects_only_that_consumer(mode: str) -> None:
     async with cluster_with_group(mode, 1) as (_, client):
         group = client.group("g")
         async with group.consume() as consumer, group.consume("a b") as other:
-            for invalid in (other, group.consume(ttl_ms=1)):
+            for invalid in (other, group.consume(ttl="1ms")):
                 with pytest.raises(Rejected) as raised:
                     await anext(invalid)
                 assert raised.value.code == "malformed"
@@ -194,7 +194,7 @@ async def test_a_malformed_settlement_settles_nothing(mode: str) -> None:
                 with pytest.raises(Malformed):
                     await invalid
             with pytest.raises(Malformed):
-                delivery.ack_nowait([put("k", b"", ttl_ms=2**70)])
+                delivery.ack_nowait([put("k", b"", ttl=f"{2**70}ms")])
             assert delivery.is_valid
             await delivery.dead_letter("a name of a file: \udcff")
             await (await anext(consumer)).ack()
@@ -269,7 +269,7 @@ async def test_deleting_a_group_stops_its_consumers(mode: str) -> None:
         with pytest.raises(Rejected) as raised:
             await anext(client.group("other").consume())
         assert raised.value.code == "unknown_group"
-        consumer = client.group("g").consume(ttl_ms=600)
+        consumer = client.group("g").consume(ttl="600ms")
         await anext(consumer)
         await client.group("g").delete()
         with pytest.raises(Rejected) as raised:

@@ -29,7 +29,7 @@ def test_an_unacked_event_is_redelivered() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
-            await client.group("forgotten").create("t", mode="competing", lease_ms=500)
+            await client.group("forgotten").create("t", mode="competing", lease="500ms")
             await client.publish("t", b"")
             await client.request("group.join", ["forgotten", "careless", 10_000])
             taken = await client.request("group.fetch", ["forgotten", "careless", 5, 1_000])
@@ -45,7 +45,7 @@ def test_leases_of_in_flight_events_are_extended() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
-            await client.group("slow").create("t", mode="competing", lease_ms=500)
+            await client.group("slow").create("t", mode="competing", lease="500ms")
             await client.publish("t", b"")
             async with client.group("slow").consume(auto_ack=False) as consumer:
                 delivery = await anext(consumer)
