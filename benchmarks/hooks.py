@@ -151,7 +151,7 @@ async def wait_handled(client: TrioClient, name: str, newest: int) -> None:
         assert not row["dead_letters"]
         return row["lag"] <= 1  # an estimate is never 0, until the idle floors have advanced
 
-    await client.hooks.wait(name, newest, timeout="5m")  # counting a long backlog is expensive
+    await client.wait_handled(name, newest, timeout="5m")  # counting a long backlog is expensive
     await until(has_no_lag)
 
 

@@ -66,7 +66,7 @@ async def tremula_rate(client: TrioClient, count: int, events: int) -> float:
         for _ in range(IN_FLIGHT):
             nursery.start_soon(send)
     last = await client.publish("deposits", b"0", key=keys[-1])
-    await client.hooks.wait("add", last, timeout="5m")
+    await client.wait_handled("add", last, timeout="5m")
     await until(is_complete)
     return events / (time.monotonic() - began)
 

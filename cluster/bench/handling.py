@@ -46,13 +46,13 @@ async def run_handling(plan: BenchPlan, clients: list[TrioClient]) -> Result:
     batches = Requests(plan, Random(0)).preload()
     # Warm up with all keys, so that every partition has an owner before timing starts.
     warm_up = await _publish_all(clients, batches[:WARM_UP_BATCHES])
-    await clients[0].hooks.wait(HANDLER, warm_up, timeout=f"{HANDLED_TIMEOUT_MS}ms")
+    await clients[0].wait_handled(HANDLER, warm_up, timeout=f"{HANDLED_TIMEOUT_MS}ms")
     before = await _wait_until_idle(clients[0])
     watch = Stopwatch()
     handled: dict[str, int] = {}
     with trio.move_on_after(HANDLED_TIMEOUT_MS / 1000):
         newest = await _publish_all(clients, batches)
-        await clients[0].hooks.wait(HANDLER, newest, timeout=f"{HANDLED_TIMEOUT_MS}ms")
+        await clients[0].wait_handled(HANDLER, newest, timeout=f"{HANDLED_TIMEOUT_MS}ms")
         while True:
             (row,) = await clients[0].hooks.metrics(HANDLER)
             handled = {name: row[name] - count for name, count in before.items()}

@@ -164,7 +164,7 @@ class _Run:
     async def _do_harm(self) -> None:
         for harm in HARMS:
             revision = await self._client.publish("search.harms", harm, key=harm)
-            handled = await self._client.hooks.wait("search.harm", revision, timeout="90s")
+            handled = await self._client.wait_handled("search.harm", revision, timeout="90s")
             self.harms[handled.state] += 1
 
     async def _kill_leader(self) -> None:

@@ -37,7 +37,7 @@ def client(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
 def dead_letters_of(client: Client, name: str, revision: int) -> list[Any]:
     """Wait until a hook is deployed, and has handled an event."""
     until_sync(lambda: f"hook.{name}" in [group["name"] for group in client.groups()])
-    client.hooks.wait(name, revision, timeout=LONG)
+    client.wait_handled(name, revision, timeout=LONG)
     return client.group(f"hook.{name}").dead_letters(revision - 1)
 
 

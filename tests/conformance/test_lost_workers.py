@@ -53,9 +53,9 @@ def test_an_event_that_kills_its_worker(tmp_path: Path, place: str) -> None:
         assert (tmp_path / "attempts").read_text() == "11123"
         with start("nothing"):
             for revision in revisions:
-                client.hooks.wait("resize", revision, timeout=LONG)
+                client.wait_handled("resize", revision, timeout=LONG)
             (letter,) = client.group("hook.resize").dead_letters()
             assert (letter["revision"], letter["attempts"]) == (revisions[1], 3)
             assert letter["error"].startswith("worker_lost")
             ((_, redriven),) = client.request("dlq.redrive", ["hook.resize", [revisions[1]]])
-            assert client.hooks.wait("resize", redriven, timeout=LONG).state == "done"
+            assert client.wait_handled("resize", redriven, timeout=LONG).state == "done"

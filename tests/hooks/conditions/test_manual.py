@@ -277,7 +277,7 @@ def test_the_hooks_on_keys_follow_the_store(
             await client.batch([put(f"overdrawn/stale/{number}", 0) for number in range(60)])
             await client.hooks.resync("overdrawn")
             for balance, count in [(-1, 1), (1, 0)]:
-                await client.hooks.wait(
+                await client.wait_handled(
                     "overdrawn", await client.put("accounts/a", account(balance))
                 )
                 assert await client.count(prefix="overdrawn/") == count

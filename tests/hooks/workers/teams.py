@@ -82,7 +82,7 @@ class Teams:
         return await self.admin.publish(topic, b"{}", key=key)
 
     async def outcome(self, revision: int, handler: str = "shop.pack") -> str:
-        handled = await self.admin.hooks.wait(handler, revision, timeout="1m")
+        handled = await self.admin.wait_handled(handler, revision, timeout="1m")
         return f"{handled.state}: {handled.because}" if handled.because else handled.state
 
 

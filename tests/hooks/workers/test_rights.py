@@ -204,7 +204,7 @@ async def test_a_team_operates_its_own_handlers_and_no_others(teams: Teams) -> N
     await teams.start(await teams.token("other", "admin"), {**PACK, "name": "other"})
     worker, team = await teams.start(token, PACK, handle=fail_at_first), await teams.connect(token)
     revision = await teams.order()
-    assert "no k" in str((await team.hooks.wait("shop.pack", revision)).because)
+    assert "no k" in str((await team.wait_handled("shop.pack", revision)).because)
     assert (await team.hooks.history("shop.pack"))["attempts"][0]["error"] == "no k"
     observer = await teams.connect(await teams.token("observer", "observe"))
     for client, error in ((team, "no k"), (observer, "[redacted]")):

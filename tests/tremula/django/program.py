@@ -40,7 +40,7 @@ def drop_connections() -> None:
 async def check_hooks(client: AsyncioClient, executor: ThreadPoolExecutor) -> None:
     async def run(name: str, sql: str) -> str:
         revision = await client.publish(f"sql.{name}", sql)
-        return (await client.hooks.wait(name, revision, timeout=LONG)).state
+        return (await client.wait_handled(name, revision, timeout=LONG)).state
 
     async with client.hook_worker(receivers):
         assert await run("awaited", "SELECT 1") == "done"

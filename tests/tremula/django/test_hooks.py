@@ -44,7 +44,7 @@ async def test_a_dropped_connection_costs_no_attempt(
 
         async def run(hook: str, sql: str) -> str:
             revision = await client.publish(f"sql.{hook}", sql)
-            return (await client.hooks.wait(hook, revision, timeout="90s")).state
+            return (await client.wait_handled(hook, revision, timeout="90s")).state
 
         async def are_deployed() -> bool:
             return len(await client.hooks.list()) == 2
@@ -61,7 +61,7 @@ async def test_a_dropped_connection_costs_no_attempt(
             assert await run("blocking", "BEGIN") == "dead_letter"
             burst = [publish("sql.blocking", "SELECT 1", key=str(key)) for key in range(20)]
             for revision in await client.publish_all(burst):  # threads connect concurrently
-                assert (await client.hooks.wait("blocking", revision, timeout="90s")).is_done
+                assert (await client.wait_handled("blocking", revision, timeout="90s")).is_done
             if place == "worker":
                 await client.publish("sql.awaited", "SELECT pg_sleep(600)", key="slow")
                 assert await run("awaited", "SELECT 1") == "done"

@@ -141,7 +141,7 @@ def save():
 """
     with in_worker(address, folder, source) as worker:
         worker.wait_for(HOOKS_READY)
-        client.hooks.wait("count", client.publish("counted", b""), timeout=LONG)
+        client.wait_handled("count", client.publish("counted", b""), timeout=LONG)
         assert worker.stop() == 0
     assert (folder / "count").read_text() == "1"
 

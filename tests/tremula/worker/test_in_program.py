@@ -140,7 +140,7 @@ def test_a_pause_is_no_failure(client: Client, gate: threading.Event, caplog: An
         until_sync(lambda: len(paused) == 3 and "has exceeded its timeout" in caplog.text)
         gate.set()
         for name, revision in zip(paused, (first, first, second), strict=True):
-            assert client.hooks.wait(name, revision, timeout=LONG).state == "done"
+            assert client.wait_handled(name, revision, timeout=LONG).state == "done"
 
 
 @pytest.mark.parametrize("library", [asyncio, trio])
@@ -153,7 +153,7 @@ def test_an_async_hook_times_out(client: Client, library: Any) -> None:
         await library.Event().wait()
 
     with client.hook_worker(hangs):
-        client.hooks.wait(name, client.publish(name, b""), timeout=LONG)
+        client.wait_handled(name, client.publish(name, b""), timeout=LONG)
     assert "timeout of 50 ms" in str(client.hooks.info(name)["dead_letters"])
 
 
@@ -198,10 +198,10 @@ def test_a_hook_that_outlasts_its_lease_holds_only_its_key(
         (runner,) = service.runners.values()
         runner._send.__self__.receive = lambda messages: None  # its heartbeats are lost
         until_sync(lambda: service not in services)
-        client.hooks.wait("sticks", client.publish("stuck.in", b"", key="b"), timeout=LONG)
+        client.wait_handled("sticks", client.publish("stuck.in", b"", key="b"), timeout=LONG)
         assert calls.count("a") == 1
         gate.set()
-        client.hooks.wait("sticks", first, timeout=LONG)
+        client.wait_handled("sticks", first, timeout=LONG)
         assert client.get("calls/a", int) == 1
 
 
@@ -314,7 +314,7 @@ def test_the_cli_knows_about_workers(address: str, client: Client) -> None:
     cli = partial(run, "hook", environment={"TREMULA_ENDPOINTS": address})
     with client.hook_worker(tested, grace=LONG):
         revision = client.publish("tested.in", b"")
-        client.hooks.wait("tested", revision, timeout=LONG)
+        client.wait_handled("tested", revision, timeout=LONG)
         dry_run = partial(cli, "test", "tested", "--run", f"--against={revision}..")
         client.hooks.disable("tested")
         assert "would put was_dry true" in dry_run().out

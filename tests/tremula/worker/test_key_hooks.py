@@ -56,7 +56,7 @@ def test_a_worker_and_a_command_get_the_keys(tmp_path: Path) -> None:
             revision = client.delete("accounts/a")
             assert revision
             for name in ("total", "export"):
-                assert client.hooks.wait(name, revision, timeout="90s").state == "done"
+                assert client.wait_handled(name, revision, timeout="90s").state == "done"
             assert getattr(client.get("total"), "value", None) == b"10"
             client.hooks.resync("total")
             until_sync(lambda: client.hooks.info("total")["lag"] == 0)

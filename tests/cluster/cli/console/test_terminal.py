@@ -63,7 +63,7 @@ def store_hostile_data(endpoint: str, url: str) -> list[str]:
         client.publish_later("later", EVIL, key=EVIL, delay="1h")
         request = client.emit("question", EVIL, key=EVIL, reply_within_ms=60_000)
         client.respond(request, EVIL.encode())
-        client.hooks.wait("fails", event)
+        client.wait_handled("fails", event)
         dead = client.submit("q", "name", EVIL, key=EVIL, tenant=EVIL, max_attempts=1).id
         done = client.submit("results", "name", EVIL).id
         with client.jobs("q") as jobs:

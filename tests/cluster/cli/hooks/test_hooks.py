@@ -453,7 +453,7 @@ def test_the_blocking_client_has_the_handler_methods(endpoint: str) -> None:
     with blocking.open_client([address]) as client:
         revision = client.put("a/8", b"x")
         assert client.wait_handled("audit", revision).is_done
-        assert client.hooks.wait("note_order", revision).state == "no_match"
+        assert client.wait_handled("note_order", revision).state == "no_match"
         assert client.hooks.disable("audit") is True
         assert client.hooks.enable("audit") is True
         assert client.hooks.enable("audit") is False

@@ -91,8 +91,8 @@ def test_so_does_a_supervised_worker(
         blocking = client.publish("supervised", b"", key="blocks")
         until_sync(keys.exists)
         for revision in [client.publish("supervised", b"", key=str(n)) for n in range(24)]:
-            assert client.hooks.wait("supervised", revision, timeout=f"{TIMEOUT_S}s").is_done
+            assert client.wait_handled("supervised", revision, timeout=f"{TIMEOUT_S}s").is_done
         assert keys.read_text().count("blocks") == 1
         (tmp_path / "continue").touch()
-        assert client.hooks.wait("supervised", blocking, timeout=f"{TIMEOUT_S}s").is_done
+        assert client.wait_handled("supervised", blocking, timeout=f"{TIMEOUT_S}s").is_done
     assert len(keys.read_text().split()) == 25

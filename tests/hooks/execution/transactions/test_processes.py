@@ -47,7 +47,7 @@ def handle(client: Client, handler: str, topic: str, events: list[tuple[str, obj
     """Publish events with their keys, and return the outcome of each."""
     first, count = client.batch([publish(topic, payload, key=key) for key, payload in events])
     revisions = range(first, first + count)
-    return [client.hooks.wait(handler, each, timeout=LONG).state for each in revisions]
+    return [client.wait_handled(handler, each, timeout=LONG).state for each in revisions]
 
 
 def value(client: Client, key: str) -> Any:

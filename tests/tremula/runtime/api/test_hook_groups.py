@@ -126,7 +126,7 @@ def test_no_withdrawal_overtakes_its_deposit(
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             for revision in await client.publish_all(pairs(40)):
-                assert (await client.hooks.wait("accounts", revision)).state == "done"
+                assert (await client.wait_handled("accounts", revision)).state == "done"
             entry = await client.get("balances/0")
         assert entry is not None
         assert entry.value == b"0"
@@ -177,7 +177,7 @@ def test_groups_and_separate_hooks_in_processes(tmp_path: Path) -> None:
         client.publish_all([publish(f"step.{kind}", "", key="k") for kind in kinds])
         last = client.publish("finish", "", key="k")
         for name in ("node", "team"):
-            assert client.hooks.wait(name, last, timeout="90s").state == "done"
+            assert client.wait_handled(name, last, timeout="90s").state == "done"
             entry = client.get(name)
             assert entry is not None
             assert entry.value.decode().split() == kinds
@@ -195,9 +195,9 @@ def test_groups_and_separate_hooks_in_processes(tmp_path: Path) -> None:
         client.hooks.disable("deposit")
         revisions = client.publish_all(pairs(3))
         for revision in revisions[1::2]:
-            client.hooks.wait("withdraw", revision, timeout="90s")
+            client.wait_handled("withdraw", revision, timeout="90s")
         client.hooks.enable("deposit")
         for revision in revisions[::2]:
-            client.hooks.wait("deposit", revision, timeout="90s")
+            client.wait_handled("deposit", revision, timeout="90s")
         worker.stop()
         assert worker.log.count('the hooks "withdraw" and "deposit" read and wrote') == 1

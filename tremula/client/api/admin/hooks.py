@@ -2,7 +2,7 @@
 
     await client.hooks.enable("audit")
     revision = await client.put("greeting", b"hello")
-    done = await client.hooks.wait("audit", revision)
+    done = await client.wait_handled("audit", revision)
 
 Data that only the connected node has, such as attempts and events in flight, is marked with that
 node's name. `cluster hook explain` queries every node.

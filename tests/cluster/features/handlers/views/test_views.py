@@ -113,7 +113,7 @@ async def test_a_story_has_handlers_writes_and_timers(client: TrioClient) -> Non
 async def test_failures_are_shown_until_they_are_erased(client: TrioClient) -> None:
     """An error may quote the payload, and a redrive has a copy of it."""
     revision = await client.publish("carts.other", "poison", key="bad")
-    await client.hooks.wait("check", revision)
+    await client.wait_handled("check", revision)
     await client.request("dlq.redrive", ["hook.check", [revision]])
     await trio.sleep(2)
     failed = [f"{kind}: check dead_letter" for kind in ("event", "redelivery")]
