@@ -20,6 +20,7 @@ from benchmarks.peers.peer_cluster import HOST
 from benchmarks.peers.targets import at_least
 from tests.harness.processes import RealCluster
 from tremula.client import TrioClient
+from tremula.effects import put
 
 BATCH_KEYS = 100
 WRITERS = 64
@@ -38,7 +39,7 @@ def batches(options: argparse.Namespace) -> Iterator[list[tuple[str, bytes]]]:
 async def fill(client: TrioClient, etcd: EtcdCluster, options: argparse.Namespace) -> None:
     async def write(shared: Iterator[list[tuple[str, bytes]]]) -> None:
         for batch in shared:
-            await client.batch([["put", key, value] for key, value in batch])
+            await client.batch([put(key, value) for key, value in batch])
 
     async with trio.open_nursery() as nursery:
         for shared in [batches(options)] * 8:

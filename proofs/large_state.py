@@ -24,6 +24,7 @@ from tests.harness.cleanup import scratch_folder
 from tests.harness.ports import HOST
 from tests.harness.processes import RealCluster
 from tremula.client import TrioClient
+from tremula.effects import put
 from tremula.errors import Overloaded, TremulaError
 
 FILLERS: Final = 4
@@ -54,7 +55,7 @@ class Proof:
         async def write(client: TrioClient) -> None:
             while self.state_bytes("a") < size:
                 puts = [
-                    ["put", f"fill/{next(keys):010}", os.urandom(value_bytes // 2).hex().encode()]
+                    put(f"fill/{next(keys):010}", os.urandom(value_bytes // 2).hex().encode())
                     for _ in range(min(max(BATCH_BYTES // value_bytes, 1), 1_000))
                 ]
                 try:

@@ -115,7 +115,9 @@ def test_nor_does_a_stuck_hook(client: Client, place: str, tmp_path: Path) -> No
     neighbours = Neighbours(client, tmp_path, "waits_once")
     stuck = client.publish("stuck", b"")
     neighbours.wait_for_kill()
-    assert client.wait_handled("is_quick", client.publish("quick", b""), timeout=LONG).state == "done"
+    assert (
+        client.wait_handled("is_quick", client.publish("quick", b""), timeout=LONG).state == "done"
+    )
     assert not any(neighbours.finish())
     client.wait_handled("is_stuck", stuck, timeout=LONG)
 

@@ -1,13 +1,13 @@
 """Write many keys when they need not change together."""
 
 from collections.abc import Sequence
-from typing import Any
 
 from tremula.client import TrioClient
+from tremula.effects import Effect
 from tremula.errors import REPLACED_BYTES, LimitExceeded
 
 
-async def write_all(client: TrioClient, operations: Sequence[Any]) -> int:
+async def write_all(client: TrioClient, operations: Sequence[Effect]) -> int:
     """Apply operations in one batch, or in several if they replace large values. Returns the number
     of changes."""
     try:

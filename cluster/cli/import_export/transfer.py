@@ -33,6 +33,7 @@ from cluster.cli.import_export.records import (
 )
 from cluster.core.system.terminal import count_of
 from tremula.client import Entry, TrioClient
+from tremula.effects import Effect
 from tremula.protocol import LINEARIZABLE, prefix_range
 from tremula.values.lease_ids import format_lease_id
 
@@ -66,8 +67,8 @@ class ClientTarget:
 
     async def write(self, records: Sequence[Record]) -> None:
         """Write records; the client repeats a request safely until the timeout."""
-        operations = [["put", record.key, record.value, record.ttl_ms, None] for record in records]
-        await write_all(self._client, operations)
+        puts = [Effect("put", (each.key, each.value, each.ttl_ms, None)) for each in records]
+        await write_all(self._client, puts)
 
     async def read(self, keys: Sequence[str]) -> list[Entry | None]:
         """Read the current entries concurrently."""

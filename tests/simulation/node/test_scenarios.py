@@ -13,6 +13,7 @@ from simulation.node.world import World
 from simulation.violation import Violation
 from tests.simulation.scripted import Scripted, leader, until
 from tremula.client import TrioClient
+from tremula.effects import Effect, put
 from tremula.errors import DiskFull, Rejected, Timeout
 from tremula.limits.keys import INTEGER_MAX
 
@@ -231,9 +232,9 @@ async def send_expensive_txn(world: World) -> None:
     """Send a transaction within all client limits, with a small response but a million reads."""
     led = await leader(world)
     async with world.open_client(901, Random(1)) as client:
-        await client.batch([["put", f"{number:x}", b""] for number in range(1_000)])
+        await client.batch([put(f"{number:x}", b"") for number in range(1_000)])
         with pytest.raises(Rejected, match="limit_exceeded"):
-            await client.txn([], [["range", "", ""]] * 1_000)
+            await client.txn([], [Effect("range", ("", ""))] * 1_000)
         await client.put("after", b"")
     assert world.stage.leader() == led
 

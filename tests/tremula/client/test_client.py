@@ -14,6 +14,7 @@ from tests.harness.waiting import until
 from tremula.client import ClientOptions, Entry, open_trio_client
 from tremula.client.connection.call import ClientCall
 from tremula.client.connection.window import SequenceWindow
+from tremula.effects import delete, get, put
 from tremula.errors import (
     Closed,
     ConnectionLost,
@@ -45,12 +46,9 @@ async def test_the_whole_interface() -> None:
         assert await client.count("a/") == 2
         assert await client.delete("a/1") == 3
         assert await client.delete("a/1") == 0
-        assert await client.batch([["put", "b", b"", None, None], ["delete", "a/2", None]]) == (
-            4,
-            2,
-        )
+        assert await client.batch([put("b", b""), delete("a/2")]) == (4, 2)
         succeeded, results = await client.txn(
-            [["b", "version", "=", 1]], [["put", "b", b"x", None, None]], [["get", "b"]]
+            [["b", "version", "=", 1]], [put("b", b"x")], [get("b")]
         )
         assert (succeeded, results) == (True, [6])
         assert await client.publish("t", b"p", key="k", headers={"h": "v"}) == 7

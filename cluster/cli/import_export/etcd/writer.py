@@ -1,7 +1,7 @@
 """Write a snapshot of an etcd to the cluster."""
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import trio
 
@@ -33,7 +33,7 @@ async def raise_revision(client: TrioClient, snapshot: Snapshot) -> None:
 async def write_snapshot(
     client: TrioClient,
     snapshot: Snapshot,
-    write: Callable[[Sequence[Any]], Awaitable[object]],
+    write: Callable[[Sequence[Effect]], Awaitable[object]],
     progress: Progress,
 ) -> None:
     """Write the leases and the keys.

@@ -22,6 +22,7 @@ from simulation.node.models.delayed import DelayedModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.violation import Violation
 from tremula.client import TrioClient
+from tremula.effects import Effect
 from tremula.events.event import Event
 from tremula.values.units import as_duration
 
@@ -183,7 +184,8 @@ class DelayedEventsClient(LoopingClient[DelayedEvents]):
                 "publish", message.item, timeout=as_duration(timeout_ms)
             )
         elif verb == "txn":
-            request = client.txn([], [["publish", *message.item]], timeout=as_duration(timeout_ms))
+            event = Effect("publish", tuple(message.item))
+            request = client.txn([], [event], timeout=as_duration(timeout_ms))
         else:
             lately = [
                 each for each in self.workload.messages[-RECENT_MESSAGES:] if not each.is_delayed

@@ -14,6 +14,7 @@ from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.submissions import WRITE, Submission, Submissions
 from simulation.violation import Violation
 from tremula.client import TrioClient
+from tremula.effects import get
 from tremula.events.event import Event, WriteData
 from tremula.protocol import LINEARIZABLE, LOCAL
 from tremula.values.units import as_duration
@@ -116,9 +117,7 @@ class RingClient(LoopingClient[Ring]):
             after = entries[-1].key if entries else None
 
     async def _read_in_transaction(self, client: TrioClient) -> None:
-        request = client.txn(
-            [], [["get", key] for key in KEYS], timeout=as_duration(self.timeout_ms())
-        )
+        request = client.txn([], [get(key) for key in KEYS], timeout=as_duration(self.timeout_ms()))
         response = await self.call("read all", request)
         if response.is_ok:
             rows = response.result[1]
