@@ -19,6 +19,7 @@ import msgpack
 from tremula.errors import (
     LimitExceeded,
     Malformed,
+    OtherDefinite,
     TremulaError,
     Unauthorized,
     VersionMismatch,
@@ -28,6 +29,7 @@ from tremula.events.event import is_source
 from tremula.net.plaintext import ALERT, SPEAKS_TLS
 from tremula.requests import REQUESTS
 from tremula.values.traceparent import validate_traceparent
+from tremula.version import OLDEST_PEER
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -276,6 +278,9 @@ def accepted_greeting(greeting: Any) -> dict[str, Any]:
         raise from_wire(greeting[2])
     if greeting[1] not in VERSIONS or not isinstance(greeting[2], dict):
         raise ProtocolViolation(VersionMismatch(list(VERSIONS), [greeting[1]]))
+    if not greeting[2].get("checks_starts"):  # a node names no release; older ones lack this flag
+        detail = f"this node runs a release before {OLDEST_PEER}: upgrade the cluster first"
+        raise ProtocolViolation(OtherDefinite("outdated_release", detail))
     return greeting[2]
 
 

@@ -142,8 +142,16 @@ def test_plaintext_client_recognizes_a_tls_alert() -> None:
 
 def test_greeting_carries_node_details() -> None:
     """The details in a node's greeting reach the client unchanged."""
+    details = {"node": "a", "checks_starts": True}
+    greeting = msgpack.unpackb(protocol.server_greeting(1, details))
+    assert protocol.accepted_greeting(greeting) == details
+
+
+def test_a_node_before_release_0_9_is_refused() -> None:
+    """Its greeting lacks the flags of that release."""
     greeting = msgpack.unpackb(protocol.server_greeting(1, {"node": "a"}))
-    assert protocol.accepted_greeting(greeting) == {"node": "a"}
+    with pytest.raises(ProtocolViolation, match="upgrade the cluster first"):
+        protocol.accepted_greeting(greeting)
 
 
 @pytest.mark.parametrize(

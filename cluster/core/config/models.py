@@ -100,8 +100,8 @@ class ClusterSection:
         integer(0, None),
         0,
         "Keep an upgraded cluster at this data format until `cluster upgrade confirm`, so that"
-        " nodes can be rolled back. Release 0.2 has 9. With 0, the format changes as soon as all"
-        " members support a newer one.",
+        " nodes can be rolled back. With 0, the format changes as soon as all members support a"
+        " newer one. A node does not serve while its cluster is held below 16.",
     )
 
 

@@ -221,6 +221,12 @@ class Machine:
         self._uncommitted_bytes += len(command) + self._apply.copied_bytes
         return applied
 
+    def forget_founding_version(self) -> None:
+        """Return to the entry version of a new member. No entry may have set the version yet."""
+        self.commit()
+        self.entry_version = VERSION_MIN
+        state.store_entry_version(self.connection, VERSION_MIN)
+
     def commit(self) -> None:
         """Commit the entries applied since the last commit.
 

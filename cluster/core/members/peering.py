@@ -300,7 +300,7 @@ class Peering:
         refusal = peers.check_peer(self.hello(), self._members, other, subject)
         if refusal is not None and refusal.code == "forgotten_data":
             self._known_peers.record_refusal(other, trio.current_time())
-        return refusal
+        return refusal or self.transport.outdated.refusal(other, trio.current_time())
 
     def on_handshake(self, other: Hello) -> None:
         self._known_peers.record_handshake(other)

@@ -14,11 +14,16 @@ BACKOFF_S: Final = 0.05
 WARN_AFTER_S: Final = 10.0
 
 
+def has_initial_settings(config: NodeConfig) -> bool:
+    """Return whether the node would propose settings to a new cluster."""
+    return config.initial is not None and not config.cluster.join
+
+
 async def initialize_cluster(
     config: NodeConfig, replica: Replica, client: LocalClient, log: NodeLog, stop: trio.Event
 ) -> bool:
     """Wait until the cluster is no longer new. Return False if the node must stop first."""
-    if config.initial is None or config.cluster.join:
+    if config.initial is None or not has_initial_settings(config):
         return True
     warn_at = trio.current_time() + WARN_AFTER_S
     while is_new(replica.machine.connection):

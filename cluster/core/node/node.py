@@ -1,8 +1,9 @@
 """One node: creates all components, starts them in order, and stops them in order.
 
 The order is: data directory, code of the hooks, peers (form or join a cluster), Raft log, state and
-engine, plugins (plugin.py), then the hook service and the client port. `Node` implements
-`ServedNode`, and is the first argument of the functions of administrative requests.
+engine, plugins (plugin.py), a current entry version, then the hook service and the client port.
+`Node` implements `ServedNode`, and is the first argument of the functions of administrative
+requests.
 """
 
 from collections.abc import Awaitable, Callable
@@ -13,12 +14,10 @@ from typing import Any, Protocol
 
 import trio
 
-from cluster.core.access import operator_token
 from cluster.core.config import NodeConfig
 from cluster.core.config.startup_errors import attribute_errors_to
 from cluster.core.machine.access import secrets
 from cluster.core.machine.machine import Machine
-from cluster.core.machine.weights import weigh
 from cluster.core.members.administration import Administration, Request
 from cluster.core.members.peering import ADDRESSES_NOTE, Peering
 from cluster.core.metrics.registry import NodeMetrics
@@ -28,15 +27,18 @@ from cluster.core.node.certificates import CertificateWatcher
 from cluster.core.node.clocks import Clocks
 from cluster.core.node.comparing import install_comparisons
 from cluster.core.node.copied_directory import UNCONFIRMED
+from cluster.core.node.entry_version import reach_served_version, version_problem
 from cluster.core.node.gateway import GatewaySupervisor
 from cluster.core.node.hooks.port import HandlerPlatform, HookPort
 from cluster.core.node.http import HttpPages
-from cluster.core.node.initialization import initialize_cluster
+from cluster.core.node.initialization import has_initial_settings, initialize_cluster
 from cluster.core.node.leader_findings import leader_findings
 from cluster.core.node.local_client import LocalClient
+from cluster.core.node.local_tokens import trust_local_tokens
 from cluster.core.node.metrics import node as node_metrics
 from cluster.core.node.metrics.backlogs import publish_backlog_metrics
 from cluster.core.node.metrics.handlers import publish_handler_metrics
+from cluster.core.node.raft_core import make_core
 from cluster.core.node.readiness import Readiness
 from cluster.core.node.refusals import Limit, Refusals
 from cluster.core.node.repair import Repair
@@ -44,15 +46,11 @@ from cluster.core.node.replica import Replica
 from cluster.core.node.reporting import NodeReporter
 from cluster.core.node.shutdown import shut_down
 from cluster.core.node.timers import LeaderTimers
-from cluster.core.raft.clock import ClusterClock
-from cluster.core.raft.consensus import CLOCK_NOTE, RaftTiming
-from cluster.core.raft.core import Bounds, Core
+from cluster.core.raft.core import Core
 from cluster.core.raft.engine import Engine
-from cluster.core.raft.membership import Membership
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.security.credentials import Credentials
 from cluster.core.server import Server
-from cluster.core.server.admission import Admission
 from cluster.core.server.extensions import Components, WriteGate
 from cluster.core.storage.comparison import Comparisons
 from cluster.core.storage.datadir import DataDir
@@ -88,7 +86,8 @@ class Ports(HandlerPlatform, Protocol):
 class Stage(Enum):
     """When a node starts a task."""
 
-    RAFT = auto()  # with the engine
+    RAFT = auto()  # with the engine; the state may still have an old entry version
+    STATE = auto()  # once the state can be served (entry_version.py)
     HOOKS = auto()  # after the hook service; it reaches its first wait before the client port opens
     SERVING = auto()  # once the client port is open
 
@@ -181,18 +180,6 @@ class Node:
         self.checks.append(gateway.findings)
         node_metrics.publish_gateway(self.metrics, gateway)
 
-    def _trust_local_tokens(self, admission: Admission) -> None:
-        """Trust this node's handlers, and the operator token in its data directory.
-
-        Anyone who can read that directory can read the data anyway, and the token prevents a
-        lockout.
-        """
-        admission.trust(self.own_token, of_hooks=True)
-        operator = operator_token.ensure(
-            self.directory.path, partial(secrets.generate_token, self.random.randbytes)
-        )
-        admission.trust(operator, f"operator@{self.name}")
-
     # --- startup and shutdown ---
 
     async def run(self, stop: trio.Event) -> None:
@@ -248,8 +235,10 @@ class Node:
             await self.peering.find_cluster()
         raft_log = self.replica.open_log()
         self.peering.restore_addresses(raft_log.get_meta(ADDRESSES_NOTE))
-        await self.repair.run(raft_log, self._make_core)
-        storage, engine = self.replica.open(raft_log, self.transport, self._make_core)
+        make = partial(make_core, self.config, self.directory, self.ports)
+        await self.repair.run(raft_log, make)
+        storage, engine = self.replica.open(raft_log, self.transport, make)
+        self.hooks.note_opened_state()
         if self.ports.preallocates_files:
             raft_log.preallocate()
         self.replica.on_members = self.peering.sync_members
@@ -265,7 +254,7 @@ class Node:
         self.server = self.certificates.server = self._make_server()
         self.client.delays = self.server.delays
         self.client.entry_version = lambda: self.machine.entry_version
-        self._trust_local_tokens(self.server.admission)
+        trust_local_tokens(self.server.admission, self.own_token, self.directory, self.random)
         index = self.replica.start_index()
         self.reporting = self._make_reporting(engine.core, storage, index)
         self._publish_metrics(self.server)
@@ -275,18 +264,22 @@ class Node:
             self._start_tasks(Stage.RAFT, nursery)
             nursery.start_soon(self.disk_space.run, storage.sizes, engine.core, self.transport)
             nursery.start_soon(index.run)
-            self.reporting.seed_capture(self.config.hooks.capture)
-            nursery.start_soon(self.reporting.run)
             self.peering.sync_members()
             self.transport.redial()
-            if not await initialize_cluster(self.config, self.replica, self.client, self.log, stop):
+            # A node that waits to be added has no state, but can tell that to `cluster doctor`.
+            if engine.core.role == "outsider" and not has_initial_settings(self.config):
+                self.server.dispatcher.is_starting = True
+                await self._open_client_port(self.server, engine.core, nursery)
+            if not await self._prepare_state(self.reporting, stop, nursery):
                 nursery.cancel_scope.cancel()
                 await trio.lowlevel.checkpoint()
             # Start the hook service before the port opens, so that the first client can query it.
             await self.hooks.serve(self.reporting)
             self._start_tasks(Stage.HOOKS, nursery)
             await trio.lowlevel.checkpoint()  # see `Stage.HOOKS`
-            await self._open_client_port(self.server, engine.core, nursery)
+            if not self.server.dispatcher.is_starting:
+                await self._open_client_port(self.server, engine.core, nursery)
+            self.server.dispatcher.is_starting = False
             self._start_tasks(Stage.SERVING, nursery)
             self.log.info("serving", cluster=self.cluster_id, client=str(self.config.listen.client))
             self.reporting.node_started(VERSION, self.uid)
@@ -309,6 +302,17 @@ class Node:
         self.replica.close(raft_log)
         self.log.info("stopped")
 
+    async def _prepare_state(
+        self, reporting: NodeReporter, stop: trio.Event, nursery: trio.Nursery
+    ) -> bool:
+        """Wait until the state can be served. Return False if the node must stop first."""
+        if not await reach_served_version(self.replica, self.client, self.log, stop):
+            return False
+        self._start_tasks(Stage.STATE, nursery)
+        reporting.seed_capture(self.config.hooks.capture)
+        nursery.start_soon(reporting.run)
+        return await initialize_cluster(self.config, self.replica, self.client, self.log, stop)
+
     def _install(
         self, raft_log: SqliteLog, storage: Storage, engine: Engine, server: Server
     ) -> None:
@@ -321,7 +325,8 @@ class Node:
         self.checks += self.clocks.findings, partial(leader_findings, self, self.clocks)
         self.timers = LeaderTimers(lambda: self.machine, self.clocks, self.client, self._log_lost)
         self.on_applied.append(self.timers.applied)
-        self.tasks[Stage.RAFT] += engine.run, self.housekeeping.run, self.timers.run
+        self.tasks[Stage.RAFT] += engine.run, self.housekeeping.run
+        self.tasks[Stage.STATE].append(self.timers.run)
         self.tasks[Stage.RAFT].append(partial(engine.run_commits, self.blocking))
         self.comparisons, repair_scheduler = install_comparisons(
             self.replica,
@@ -408,32 +413,6 @@ class Node:
         storage.on_installed = installed
         self.replica.on_leader.append(leader_changed)
         return reporting
-
-    def _make_core(self, raft_log: SqliteLog, applied_index: int, members: Membership) -> Core:
-        raft = self.config.raft
-        noted = raft_log.get_meta(CLOCK_NOTE)
-        remembered_ms = noted if isinstance(noted, int) else None
-        return Core(
-            weigh=weigh,
-            name=self.name,
-            uid=self.directory.identity.uid,
-            log=raft_log,
-            applied_index=applied_index,
-            members=members,
-            clock=ClusterClock(self.name, self.ports.wall_ms, remembered_ms, self.ports.asleep_ms),
-            random=self.ports.random,
-            timing=RaftTiming(
-                raft.heartbeat_ms / 1000,
-                raft.election_timeout_min_ms / 1000,
-                raft.election_timeout_max_ms / 1000,
-            ),
-            bounds=Bounds(
-                raft.entry_operations_max, raft.entry_bytes_max, raft.snapshot_chunk_bytes
-            ),
-            held_version=self.config.cluster.hold_entry_version,
-            now=trio.current_time(),
-            is_copy=self.directory.is_copy,
-        )
 
     def reload(self) -> None:
         """Reload the parts of the configuration that can change while the node runs."""
@@ -582,7 +561,9 @@ class Node:
             return "not a member of the cluster: run `cluster member add` or `replace`"
         if self.directory.is_copy:
             return UNCONFIRMED
-        return "starting" if self.readiness is None else self.readiness.problem()
+        if self.readiness is None or self.server is None or self.server.dispatcher.is_starting:
+            return version_problem(core) or "starting"
+        return self.readiness.problem()
 
     # --- callbacks of components ---
 

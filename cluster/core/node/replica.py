@@ -16,7 +16,7 @@ import trio
 from cluster.core.config import NodeConfig
 from cluster.core.machine.corruption import UnreadablePage, find_damage
 from cluster.core.machine.machine import Machine
-from cluster.core.machine.operations import VERSION, VERSION_MIN
+from cluster.core.machine.operations import NO_OP, VERSION, VERSION_MIN
 from cluster.core.machine.results import Applied
 from cluster.core.metrics.registry import NodeMetrics
 from cluster.core.node.copied_directory import UNCONFIRMED, UNCONFIRMED_REMEDY, adopt_if_confirmed
@@ -122,6 +122,7 @@ class Replica:
         )
         self._disk_space.has_alarm = bool(self.storage.machine.alarms)
         machine = self.storage.machine
+        self.storage.is_founding = _has_only_elections(raft_log, machine.applied_index)
         core = make_core(raft_log, machine.applied_index, Membership.decode(machine.members))
         self.storage.on_results = partial(self._respond_early, core)
         driver = RaftDriver(
@@ -351,3 +352,9 @@ class Replica:
         self._last_leader, self._last_members = core.leader, None
         for callback in self.on_leader:
             callback()
+
+
+def _has_only_elections(log: SqliteLog, last_index: int) -> bool:
+    """Return whether each entry of the cluster up to `last_index` is the first of a term."""
+    entries = map(log.get, range(2, last_index + 1))  # the first is a placeholder
+    return all(entry is not None and entry.command[:1] == bytes([NO_OP]) for entry in entries)

@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 
 from cluster.core.raft import member_changes
 from cluster.core.raft.batch_delay import BatchDelay
-from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR
+from cluster.core.raft.consensus import MEMBERSHIP, REGULAR
 from cluster.core.raft.disk_latency import STALL_REMEMBERED_S
-from cluster.core.raft.entry_format import VERSION, seal
+from cluster.core.raft.entry_format import SERVED_MIN, VERSION, seal
 from cluster.core.raft.leader import Replicator
 from cluster.core.raft.log import LogEntry
-from cluster.core.raft.membership import CHANGES_SINCE, Change, Membership
+from cluster.core.raft.membership import Change, Membership
 from cluster.core.raft.messages import STALL_MAX_S, Message
 from cluster.core.raft.proposals import Done, Forwarded, Proposal, Proposals, overloaded
 from cluster.core.raft.versions import EntryVersions, Support
@@ -34,8 +34,6 @@ UNAPPLIED_ENTRIES_MAX = 512
 """With this many unapplied entries the leader stops appending, and proposals accumulate."""
 STEP_BYTES_MAX = 4 << 20
 """The leader appends at most this much per step, since one fsync must write it all."""
-CORRECTED_SINCE = 4
-"""The first entry version that can correct the wall clock."""
 
 
 class Bounds(NamedTuple):
@@ -76,6 +74,7 @@ class Core(Replicator):
         self._postponed_reads: list[ReadDone] = []  # sent to a node that no longer leads
         self._transfer: _Transfer | None = None
         self.versions = EntryVersions(held_version)
+        self._has_yielded = False  # it stepped down because of `outdated_holders`
         self.handlers: dict[str, Callable[[float, str, Message], None]] = {
             "append_entries": self._receive_append_entries,
             "append_reply": self._receive_append_reply,
@@ -116,6 +115,13 @@ class Core(Replicator):
         voters = self.members.voters
         reached = [name for name in voters if name == self.name or self._connected.get(name)]
         return NoLeader(len(reached), len(voters))
+
+    def outdated_holders(self) -> list[str]:
+        """Return the members that hold an entry version which this release does not write."""
+        if self.versions.agreed >= SERVED_MIN:  # hot path
+            return []
+        names = [member.name for member in self.members.members]
+        return self.versions.outdated_holders(self.name, names)
 
     def deadline(self) -> float:
         """Return the latest monotonic time at which `tick` must be called."""
@@ -240,7 +246,7 @@ class Core(Replicator):
     ) -> None:
         """Record the applied state's clocks (the floor for new stamps), offset and version."""
         self._stamp_floor = (steady_ms, elapsed_ms)
-        self.clock.offset_ms = offset_ms if entry_version >= CORRECTED_SINCE else None
+        self.clock.offset_ms = offset_ms
         self.versions.agreed = entry_version
 
     def installed(self, now: float, index: int, term: int, members: Membership) -> None:
@@ -259,6 +265,10 @@ class Core(Replicator):
             self._set_leader(None, now)
             if self._can_campaign():
                 self._start_pre_vote(now)
+        # Only now is its log applied, which may have ended the hold.
+        if self.is_leader and self.ready_to_lead and self.outdated_holders():
+            self._has_yielded = True
+            self._step_down(now)
         if self.is_leader:
             self._tick_leader(now)
         else:
@@ -330,6 +340,7 @@ class Core(Replicator):
             and self.log.last.index - self.applied_index < UNAPPLIED_ENTRIES_MAX
             # Entries that are not applied yet may have raised the version.
             and (self.ready_to_lead or self.versions.newest(self._progress) == VERSION)
+            and not self.outdated_holders()
             and self.clock.is_settled(now, self.members.voters)
         )
 
@@ -450,8 +461,9 @@ class Core(Replicator):
 
     def change_members(self, change: Change, name: str, uid: str, address: str, done: Done) -> None:
         """Append one single-server change (thesis §4.1), or refuse it with a reason."""
-        agreed = self.versions.newest(self._progress)
-        refusal = member_changes.find_refusal(self, change, name, address, agreed)
+        refusal = member_changes.find_refusal(self, change, name, address)
+        if refusal is None and self.outdated_holders():
+            refusal = NotLeader(None)  # it is about to step down
         if refusal is not None:
             done(refusal)
             return
@@ -465,7 +477,7 @@ class Core(Replicator):
             members = self.members.without(name)
         affected = members.get(name) or self.members.get(name)
         address = affected.address if affected is not None else address
-        version = agreed if agreed >= CHANGES_SINCE else HEADER_VERSION
+        version = self.versions.newest(self._progress)
         fields = change, name, address, members.encode()
         command = MEMBERSHIP + self._stamped(*fields, version=version)
         self.proposals.wait(self._add_entry(command, self.term), self.term, 0, [done])
@@ -512,6 +524,9 @@ class Core(Replicator):
             self._campaign(now, transfer=True)
 
     # --- callbacks from consensus.py ---
+
+    def _can_campaign(self) -> bool:
+        return super()._can_campaign() and not (self._has_yielded and self.outdated_holders())
 
     def _on_elected(self, now: float) -> None:
         super()._on_elected(now)

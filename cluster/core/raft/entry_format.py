@@ -11,6 +11,11 @@ VERSION: Final = 16
 A leader writes a version only once every member supports it. A node stops at an unknown version,
 because its state would diverge.
 """
+SERVED_MIN: Final = 16
+"""The oldest version that this release writes, and that the state of a serving node has.
+
+Only apply knows older ones. A peer that does not support it is refused.
+"""
 VERSION_MIN: Final = 3
 """The version at which clusters of the first release start.
 

@@ -1,14 +1,12 @@
 """Decide whether a leader may append a change of the members (thesis §4). Pure code."""
 
 from cluster.core.raft.leader import Replicator
-from cluster.core.raft.membership import CHANGES_SINCE, Change, is_member_text
+from cluster.core.raft.membership import Change, is_member_text
 from tremula.errors import NotLeader, Rejected
 
 
-def find_refusal(
-    node: Replicator, change: Change, name: str, address: str, entry_version: int
-) -> Exception | None:
-    """Return why a change is refused, or None. `entry_version` is the one that `node` writes."""
+def find_refusal(node: Replicator, change: Change, name: str, address: str) -> Exception | None:
+    """Return why a change is refused, or None."""
     if change in ("added_learner", "moved") and not all(map(is_member_text, (name, address))):
         return Rejected("malformed", "a name or address is empty or too long")
     if not node.is_leader:
@@ -22,8 +20,6 @@ def find_refusal(
         return Rejected("unknown_member", f"{name} is not a member of this cluster")
     if change == "promoted":
         return _find_promotion_refusal(node, name)
-    if change == "moved" and entry_version < CHANGES_SINCE:
-        return Rejected("unknown_operation", "upgrade all members before moving one")
     return _find_removal_refusal(node, name) if change == "removed" else None
 
 

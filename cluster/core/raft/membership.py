@@ -14,8 +14,6 @@ MEMBER_TEXT_BYTES_MAX = 256
 
 Role = Literal["voter", "learner"]
 Change = Literal["added_learner", "promoted", "removed", "moved"]
-CHANGES_SINCE = 4
-"""The first entry version in which members can move and a removed member's state is deleted."""
 
 
 class Member(NamedTuple):

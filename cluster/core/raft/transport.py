@@ -23,8 +23,11 @@ from cluster.core.net.network import Listener, Network
 from cluster.core.net.socket_callbacks import receive_while
 from cluster.core.raft import dialer, messages, peers
 from cluster.core.raft.dialer import PeerDialer
+from cluster.core.raft.entry_format import SERVED_MIN
 from cluster.core.raft.messages import Message
+from cluster.core.raft.outdated_peers import OutdatedPeers
 from cluster.core.raft.peers import Hello, PeerRefusal
+from cluster.core.raft.versions import Support
 from tremula.net.dialer import Session
 from tremula.net.keepalive import POLL_INTERVAL_S
 from tremula.net.tls import Subject
@@ -71,6 +74,7 @@ class Transport:
         self._up: dict[str, bool] = {}
         self._held: dict[str, list[Message]] = {}
         self._uids: dict[str, str] = {}
+        self.outdated = OutdatedPeers()
         self.dialer = PeerDialer(host, self, self._connect, self._greet, random)
         self._watched: list[Session] = []
         self._nursery: trio.Nursery | None = None
@@ -234,6 +238,8 @@ class Transport:
                     return False
                 if message["type"] == "whereabouts":  # may contain the address to dial back
                     self._host.received_addresses(session.peer.address, message)
+                elif message["type"] == "release" and not self._admit(session, other, message):
+                    return False
                 else:
                     arrived.append(message)
             if self._up.get(sender):
@@ -247,6 +253,17 @@ class Transport:
                 await receive_while(session, feed, is_peer=True)
         except ValueError, msgpack.UnpackException, msgpack.BufferFull:
             self._host.on_unauthenticated("peer", f"bytes from {sender} that are not msgpack")
+
+    def _admit(self, session: Session, other: Hello, release: Message) -> bool:
+        """Return whether a peer's release is supported, and disconnect it if not."""
+        if Support.decode(release).newest < SERVED_MIN:
+            refusal = self.outdated.add(other, trio.current_time())
+            self._host.on_refused(session.peer.address, refusal)
+            self.disconnect(other.name, refusal.detail)
+            return False
+        self.outdated.discard(other.name)
+        self._raise_link(other)
+        return True
 
     def _hold(self, sender: str, session: Session, arrived: list[Message]) -> None:
         """Hold messages that arrive before our side of the link is up.
@@ -279,7 +296,11 @@ class Transport:
             self._set_link(name, False, "it reconnected")
         if sessions is self._inbound:
             self._held.pop(name, None)
-        if name in self._outbound and name in self._inbound:
+        self._raise_link(other)
+
+    def _raise_link(self, other: Hello) -> None:
+        name = other.name
+        if name in self._outbound and name in self._inbound and other not in self.outdated:
             self._set_link(name, True)
 
     def _drop(self, sessions: dict[str, Session], name: str, session: Session) -> None:

@@ -7,12 +7,16 @@ A member would have to stop at an entry that is too new, and would give a differ
 unknown operation. Nodes therefore announce their version when a session begins. A node that holds
 the version back announces the held one, and separately the newest that it supports. Once an entry
 of a version is applied, every later leader may write that version immediately.
+
+No leader writes a version below `SERVED_MIN`, which every accepted peer supports. So a cluster with
+an older state moves on with only a majority up. If a connected member holds such a version, writing
+would end its hold unasked, and the leader steps down instead.
 """
 
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from cluster.core.raft.entry_format import VERSION, VERSION_MIN
+from cluster.core.raft.entry_format import SERVED_MIN, VERSION, VERSION_MIN
 from cluster.core.raft.messages import Message
 
 
@@ -32,7 +36,7 @@ class Support(NamedTuple):
         return {"type": "release", "entry_version": self.held or self.newest, **extra}
 
 
-_UNKNOWN = Support(VERSION_MIN)
+_UNKNOWN = Support(SERVED_MIN)
 
 
 class EntryVersions:
@@ -72,4 +76,12 @@ class EntryVersions:
             return VERSION
         members = [self.own, *(self._known.get(peer, _UNKNOWN) for peer in peers)]
         allowed = min(m.newest if self.is_confirming else m.held or m.newest for m in members)
-        return max(self.agreed, allowed)
+        return max(self.agreed, allowed, SERVED_MIN)
+
+    def outdated_holders(self, own_name: str, members: Iterable[str]) -> list[str]:
+        """Return the members that keep the cluster below `SERVED_MIN` with their holds."""
+        if self.agreed >= SERVED_MIN or self.is_confirming:
+            return []
+        known = self._known | {own_name: self.own}
+        holds = {name: known.get(name, _UNKNOWN).held for name in members}
+        return [name for name, held in holds.items() if held and held < SERVED_MIN]

@@ -45,6 +45,7 @@ from tremula import protocol
 from tremula.errors import (
     WRITE_QUEUE,
     Malformed,
+    NoLeader,
     Overloaded,
     Stopping,
     TremulaError,
@@ -64,6 +65,7 @@ from tremula.protocol import (
 from tremula.requests import ACTIONS, MUTATIONS, PROPOSED
 
 _WRITES = PROPOSED | MUTATIONS
+_DIAGNOSES = ("ping", "status", "doctor.node")
 Deferred = tuple[int, str, list[Any], Meta, OperationKey | None]
 
 
@@ -172,6 +174,7 @@ class Connection:
         submit = self._proposer.submit_for(authorizer.admitted)
         is_limited = authorizer.admitted.grants is not None
         is_stopping = self._dispatcher.is_stopping or caller.is_leaving
+        is_starting = self._dispatcher.is_starting
         untraced = authorizer.meta_of(None)  # logged with each write that has no trace
         is_behind = untraced is None and self._is_behind()
         has_backlog = self._proposer.has_backlog
@@ -203,6 +206,8 @@ class Connection:
                     pending[request_id] = due
                 if is_stopping:
                     raise Stopping
+                if is_starting and name not in _DIAGNOSES:
+                    raise NoLeader
                 key = None
                 if name == IDEMPOTENT:
                     key, name, args = self._unwrap(args)
@@ -307,6 +312,7 @@ class Connection:
             return
         if (
             self._proposer.is_overloaded
+            or self._dispatcher.is_starting
             or self._dispatcher.is_stopping
             or caller.is_leaving
             or self._is_behind()

@@ -61,6 +61,7 @@ class RequestDispatcher:
         fetches: Fetches,
         start_task: Callable[..., None],
     ) -> None:
+        self.is_starting = False  # the state cannot be served yet: only diagnoses are answered
         self.is_stopping = False  # the node shuts down: connections start no more requests
         self.resolvers: dict[str, NameResolver] = {}  # by request
         # By the name of a request, the object that its function gets first. Every AWAITED request

@@ -21,10 +21,11 @@ from cluster.core.server.faults import ContainFault
 from cluster.core.server.node import ServedNode
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula import protocol
-from tremula.errors import Malformed, NoLeader, TremulaError
+from tremula.errors import Malformed, NoLeader, TremulaError, Unauthorized
 from tremula.net.dialer import Session
 from tremula.protocol import RESPONSE_BYTES_MAX, SERIES_NAMES, ProtocolViolation, Reader
 from tremula.runtime.tasks.callback_result import await_callback
+from tremula.version import OLDEST_PEER, VERSION
 
 LINGER_S: Final = 1.0  # how long a refused client may keep sending
 LINGER_QUIET_S: Final = 0.05  # its connection is closed after this much silence
@@ -50,12 +51,17 @@ class Handshake:
             self.counters.add("stranger_greeting")
             raise violation.error from None
         details = protocol.client_details(greeting)
+        if release := _outdated_release(details.get("client")):
+            self.counters.add("stranger_greeting")
+            # The only refusal that every release reports at once, instead of trying again.
+            raise Unauthorized(
+                f"this program uses Tremula {release}, and nodes of release {VERSION} need "
+                f"{OLDEST_PEER} or later: upgrade its package tremula or tremula-client"
+            )
         # Before the authentication, because a gateway's probe has no credentials.
         if details.get("needs_ready") and self.node.readiness_problem():
             raise NoLeader
         credentials = Credentials.of(session.peer.subject, details)
-        caller.is_older_submitter = _is_python_before(details.get("client"), 6)
-        caller.reads_traceparents = not _is_python_before(details.get("client"), 7)
         caller.reads_leases = bool(details.get("reads_leases"))
         # A proxy passes on the requests of clients that may not split them.
         caller.splits_outcomes = bool(details.get("splits_outcomes")) and not credentials.for_others
@@ -158,7 +164,12 @@ async def send_and_linger(session: Session, message: bytes) -> None:
                 chunk = await session.receive()
 
 
-def _is_python_before(client: object, minor: int) -> bool:
-    """Return whether the `client` of a greeting is our Python client before release 0.`minor`."""
-    found = re.match(r"tremula-python/0\.(\d{1,3})\b", client) if isinstance(client, str) else None
-    return found is not None and int(found[1]) < minor
+def _outdated_release(client: object) -> str | None:
+    """Return the release that the `client` of a greeting names, if it is ours and too old."""
+    pattern = r"tremula-python/(\d{1,3}\.\d{1,3})\b"
+    found = re.match(pattern, client) if isinstance(client, str) else None
+    return found[1] if found and _numbers(found[1]) < _numbers(OLDEST_PEER) else None
+
+
+def _numbers(release: str) -> list[int]:
+    return [int(each) for each in release.split(".")]

@@ -35,7 +35,7 @@ from cluster.core.machine import state, verified_wal
 from cluster.core.machine.corruption import CorruptState, translate_errors
 from cluster.core.machine.key_history.deferred import SLICE_BYTES
 from cluster.core.machine.machine import Machine
-from cluster.core.machine.operations import VERSION
+from cluster.core.machine.operations import NO_OP, VERSION, VERSION_MIN, unseal
 from cluster.core.machine.results import Applied, OnResults
 from cluster.core.net import descriptors
 from cluster.core.raft.disk_latency import DiskLatency
@@ -129,6 +129,7 @@ class Storage:
         use the space that the node itself needs. A new cluster begins at the entry version
         `founding_version`."""
         self._founding_version = founding_version
+        self.is_founding = False  # the only entries so far are those that begin a term
         self._directory = directory
         self._blocking = blocking
         self._on_applied = on_applied
@@ -204,6 +205,8 @@ class Storage:
         return *clocks, machine.entry_version
 
     def apply(self, index: int, term: int, command: bytes) -> list[object]:
+        if self.is_founding and command[:1] != bytes([NO_OP]):
+            self._check_founding_version(command)
         applied = self.machine.apply(index, term, command, self.on_results)
         if self._recorded is not None:
             self._recorded.append((index, term, command))
@@ -216,6 +219,17 @@ class Storage:
         if self._calls_at:
             self._run_due_calls()
         return applied.results
+
+    def _check_founding_version(self, command: bytes) -> None:
+        """Follow the first entry with operations if it is older than this founder has assumed.
+
+        The other founders then have a hold or another release. Keeping the newer version would
+        skip the migrations that they will run.
+        """
+        self.is_founding = False
+        items = unseal(command[1:])
+        if items is not None and VERSION_MIN <= items[0] < self.machine.entry_version:
+            self.machine.forget_founding_version()
 
     def reapply_uncommitted(self, log: LogStore) -> None:
         """Restore the applied state after a read has met damage, which ends the transaction."""
@@ -496,6 +510,7 @@ class Storage:
             self.machine.connection.close()
             replace_database(self._directory.incoming_path, self._directory.state_path)
             self.machine = self._open(0, is_verified=True)  # by the sender, and by its digest
+        self.is_founding = False
         self.tail.clear()
         self.on_installed()
 

@@ -23,7 +23,7 @@ def _install(node: Node) -> None:
 
     purger = Purger(node.replica, node.housekeeping, node.client, rewrite, on_erased)
     node.on_metadata.append(purger.applied)  # before the hook service starts attempts
-    node.tasks[Stage.RAFT].append(purger.run)
+    node.tasks[Stage.STATE].append(purger.run)
     node.checks.append(purger.findings)
 
 

@@ -151,14 +151,16 @@ class HookPort:
         finally:
             self._nursery = None
 
+    def note_opened_state(self) -> None:
+        """Note which release has left the state, before an entry changes its version."""
+        machine = self._replica.machine
+        self.is_upgraded = machine.applied_index > 1 and machine.entry_version < FILE_NOTES_SINCE
+
     async def serve(self, reporting: NodeReporter) -> None:
         """Start running handlers and serving requests about them. The node must have a state."""
         self._reporting = reporting
         nursery = self._nursery
         assert nursery is not None, "the handlers are loaded first"
-        # Read this before the first await: the cluster may switch to a newer entry version at once.
-        machine = self._replica.machine
-        self.is_upgraded = machine.applied_index > 1 and machine.entry_version < FILE_NOTES_SINCE
         for prepare in self.before_serving:
             await prepare()
         await self.runtime.serve()

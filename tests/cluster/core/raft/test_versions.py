@@ -3,25 +3,21 @@
 import copy
 
 import msgpack
+import pytest
 
 from cluster.core.machine import operations
-from cluster.core.machine.operations import VERSION, VERSION_MIN
-from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP
+from cluster.core.machine.operations import VERSION
+from cluster.core.raft.consensus import MEMBERSHIP
+from cluster.core.raft.entry_format import SERVED_MIN
 from cluster.core.raft.messages import Message
 from cluster.core.raft.versions import EntryVersions, Support
 from tests.cluster.core.raft.ensemble import TIMING, Ensemble, Sent, hold
 
 
-class Mixed(Ensemble):
-    """An ensemble in which the nodes named in `old` are of the first release."""
-
-    old = ""
-
-
 def written(nodes: Ensemble, value: str) -> int:
     """Propose a write and return the version of the resulting entry."""
-    nodes.propose("a", value)
-    nodes.settle()
+    results = nodes.propose("a", value)
+    nodes.until(lambda: bool(results))
     return _last_version(nodes, "a")
 
 
@@ -33,60 +29,70 @@ def _last_version(nodes: Ensemble, name: str) -> int:
     return int(items[0])
 
 
-def mixed(old: str) -> Mixed:
-    """Return three nodes led by `a`, where those in `old` report an older release."""
-    nodes = Mixed("abc")
+def with_holds(holders: str) -> Ensemble:
+    """Return three nodes with an old state, of which `holders` announce an outdated hold."""
+    nodes = Ensemble("abc")
 
-    def older(sent: Sent) -> Message | None:
-        is_old = sent.message["type"] == "release" and sent.source in nodes.old
-        return {**sent.message, "entry_version": VERSION_MIN} if is_old else sent.message
+    def announce(sent: Sent) -> Message | None:
+        is_held = sent.message["type"] == "release" and sent.source in holders
+        return Support(VERSION, SERVED_MIN - 1).encode() if is_held else sent.message
 
-    nodes.old = old
-    nodes.alter = older
+    nodes.alter = announce
     for one, other in (("a", "b"), ("a", "c"), ("b", "c")):
         nodes.cut(one, other)
         nodes.join(one, other)
-    nodes.elect("a")
     return nodes
 
 
-def test_one_member_of_an_older_release_holds_the_version_back() -> None:
-    """The entry version stays old until the last old member upgrades, and never drops again."""
-    nodes = mixed("c")
-    assert written(nodes, "x") == VERSION_MIN
-    nodes.old = ""
-    nodes.cut("a", "c")
-    assert written(nodes, "y") == VERSION_MIN
-    nodes.join("a", "c")
-    nodes.settle()
-    assert written(nodes, "z") == VERSION
-    nodes.cut("a", "c")
-    assert written(nodes, "w") == VERSION
+def test_a_majority_moves_an_old_state_to_a_served_version() -> None:
+    """A member that is down has announced nothing."""
+    nodes = with_holds("")
+    nodes.crash("c")
+    nodes.elect("a")
+    assert nodes.core("a").versions.agreed < SERVED_MIN
+    assert written(nodes, "x") == SERVED_MIN
+
+
+def test_a_leader_steps_down_instead_of_ending_an_outdated_hold() -> None:
+    """It writes nothing, and leaves the next term to a node that can write the held version."""
+    nodes = with_holds("c")
+    nodes.prefer_candidate("a")
+    nodes.until(lambda: nodes.core("a").is_leader)
+    nodes.propose("a", "x")
+    nodes.until(lambda: nodes.core("c").ready_to_lead)
+    assert nodes.core("a").outdated_holders() == ["c"]
+    assert nodes.core("a").log.last.command[0] == operations.NO_OP
+
+
+def test_a_hold_has_no_effect_once_the_state_is_past_it() -> None:
+    """Operators may leave it in their files."""
+    versions = EntryVersions(SERVED_MIN - 1)
+    assert versions.outdated_holders("a", ["a", "down"]) == ["a"]
+    versions.agreed = SERVED_MIN
+    assert versions.outdated_holders("a", ["a", "down"]) == []
 
 
 def test_a_change_of_members_names_the_version_that_all_know() -> None:
-    """A membership entry has the newest version that all remaining members support.
-
-    Newer versions delete a removed node's state, while the first release keeps it.
-    """
-    for old, version in (("", VERSION), ("b", HEADER_VERSION)):
-        nodes = mixed(old)
-        assert nodes.change("a", "removed", "c") == []
-        command = nodes.core("a").log.last.command
-        assert (command[:1], msgpack.unpackb(command[1:])[0]) == (MEMBERSHIP, version)
+    """Only the first entry of a term has version 1."""
+    nodes = with_holds("")
+    nodes.elect("a")
+    assert nodes.change("a", "removed", "c") == []
+    command = nodes.core("a").log.last.command
+    assert (command[:1], msgpack.unpackb(command[1:])[0]) == (MEMBERSHIP, VERSION)
 
 
 def test_a_later_leader_knows_the_version_from_its_state() -> None:
     """A new leader uses the agreed version from its state, even if it has not met every member."""
     versions = EntryVersions()
-    assert versions.newest(["b", "c"]) == VERSION_MIN
+    assert versions.newest(["b", "c"]) == SERVED_MIN
     versions.agreed = VERSION
     assert versions.newest(["b", "c"]) == VERSION
 
 
 def test_a_leader_applies_its_log_before_it_writes_an_older_version() -> None:
     """Its state has lost every entry, and a member that is down has announced no version."""
-    nodes = mixed("")
+    nodes = with_holds("")
+    nodes.elect("a")
     empty = copy.deepcopy(nodes.states["b"].rows)
     assert written(nodes, "x") == VERSION
     nodes.advance(TIMING.heartbeat)
@@ -116,16 +122,21 @@ def test_a_newer_peer_does_not_raise_the_version_above_ours() -> None:
     versions.record("b", Support(VERSION + 5))
     assert versions.newest(["b"]) == VERSION
     versions.forget("b")
-    assert versions.newest(["b"]) == VERSION_MIN
+    assert versions.newest(["b"]) == SERVED_MIN
 
 
-def test_any_member_can_hold_the_version_until_it_is_confirmed() -> None:
+def test_any_member_can_hold_the_next_version_until_it_is_confirmed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A hold survives the wire, and a confirmation never overrides what a member supports."""
-    holding, leader = EntryVersions(VERSION - 1), EntryVersions()
+    monkeypatch.setattr("cluster.core.raft.versions.VERSION", following := VERSION + 1)
+    holding, leader = EntryVersions(VERSION), EntryVersions()
+    leader.agreed = holding.agreed = VERSION
     leader.record("b", Support.decode(holding.own.encode()))
-    assert holding.newest([]) == leader.newest(["b"]) == VERSION - 1
+    leader.record("older", Support(VERSION))
+    assert holding.newest([]) == leader.newest(["b"]) == VERSION
     leader.is_confirming = True
-    assert leader.newest(["b"]) == VERSION
-    assert leader.newest(["b", "down"]) == VERSION_MIN
-    holding.agreed = VERSION
-    assert (holding.newest([]), holding.active_hold) == (VERSION, None)
+    assert leader.newest(["b"]) == following
+    assert leader.newest(["b", "down"]) == leader.newest(["b", "older"]) == VERSION
+    holding.agreed = following
+    assert (holding.newest([]), holding.active_hold) == (following, None)

@@ -1,0 +1,122 @@
+"""Programs before release 0.9 are refused, and their clusters move to a served entry version."""
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import trio
+
+from cluster.core.raft.entry_format import SERVED_MIN
+from tests.harness.previous_release import previous_release
+from tests.harness.processes import RealCluster
+from tests.upgrades.releases import restart
+from tremula.errors import TremulaError, Unreachable
+
+pytestmark = pytest.mark.slow
+OUTDATED = [pytest.param(9, marks=pytest.mark.full), SERVED_MIN - 1]
+HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": str(SERVED_MIN - 1)}
+
+
+async def run_cli(cluster: RealCluster, release: dict[str, str], *arguments: str) -> str:
+    """Run a `cluster` command of a release against node a, and return all that it prints."""
+    command = [sys.executable, "-m", "cluster.cli", *arguments]
+    done = await trio.run_process(
+        [*command, "--endpoints", str(cluster.endpoint("a"))],
+        env=os.environ | release,
+        capture_stdout=True,
+        capture_stderr=True,
+        check=False,
+    )
+    return (done.stdout + done.stderr).decode()
+
+
+@pytest.mark.parametrize("version", OUTDATED)
+async def test_a_majority_upgrades_after_all_nodes_were_stopped(
+    tmp_path: Path, version: int
+) -> None:
+    """Each side refuses the other's clients, and the node that was forgotten learns why."""
+    old = previous_release(tmp_path / "release", version)
+    async with RealCluster(tmp_path, environment=old) as cluster:
+        await run_cli(cluster, old, "kv", "put", "greeting", "hello")
+        with pytest.raises(Unreachable, match=r"runs a release before 0\.9"):
+            async with cluster.client("a", timeout_ms=1_000) as client:
+                await client.status()
+        await cluster.kill(*"abc")
+        cluster.nodes["a"].environment = cluster.nodes["b"].environment = {}
+        await cluster.nodes["c"].start()
+        await cluster.nodes["a"].start()
+        await cluster.until_logged("c", "'c' runs a release before 0.9")
+        await cluster.until_logged("a", "waiting for a majority that runs release 0.9 or later")
+        await cluster.kill("c")
+        await cluster.nodes["b"].start()
+        async with cluster.client("b") as client:
+            assert (await client.status())["entry_version"] == SERVED_MIN
+            assert await client.get("greeting", bytes) == b"hello"
+        assert "upgrade its package" in await run_cli(cluster, old, "kv", "get", "greeting")
+        cluster.nodes["c"].environment = {}
+        await cluster.start("c")
+        await cluster.until_converged()
+        await cluster.until_rows_agree()
+
+
+async def test_a_node_waits_until_the_upgrade_to_0_9_is_confirmed(tmp_path: Path) -> None:
+    """It does not end the others' hold, even if it is elected, and they keep serving."""
+    held = previous_release(tmp_path / "release", SERVED_MIN) | HOLD
+    async with RealCluster(tmp_path, environment=held) as cluster, cluster.client("b") as client:
+        await client.put("before", b"1")
+        await cluster.stop("a")
+        cluster.nodes["a"].environment = {}
+        await cluster.nodes["a"].start()
+        await cluster.until_logged("a", "held back by b, c: run `cluster upgrade confirm`")
+        with suppress(TremulaError):
+            await client.request("leader.transfer", ["a"])
+        await client.put("meanwhile", b"1")
+        assert (await client.status())["entry_version"] == SERVED_MIN - 1
+        assert await cluster.status("a") is None
+        await client.request("upgrade.confirm")
+        await cluster.ready("a")
+        await restart(cluster, "a", HOLD)  # a hold that was left in the file has no effect
+        await cluster.until_converged()
+
+
+async def test_a_founder_does_not_serve_a_cluster_that_others_have_formed_with_a_hold(
+    tmp_path: Path,
+) -> None:
+    """It has assumed the newest version, which would make it skip the migrations."""
+    held = previous_release(tmp_path / "release", SERVED_MIN) | HOLD
+    cluster = RealCluster(tmp_path, "abc", environment=held)
+    founder = cluster.nodes["a"]
+    founder.environment = {
+        "TREMULA__RAFT__ELECTION_TIMEOUT_MIN_MS": "60000",
+        "TREMULA__RAFT__ELECTION_TIMEOUT_MAX_MS": "120000",
+    }
+    cluster.initial_members = "bc"
+    await founder.start()
+    async with cluster, cluster.client("b") as client:
+        assert await founder.wait_for_exit() != 0
+        assert "formed this cluster with entry version 15" in founder.log()
+        await founder.start()
+        await cluster.until_logged("a", "held back by b, c")
+        await client.request("upgrade.confirm")
+        await restart(cluster, "c", {})  # only nodes of one release compare their rows
+        await cluster.until_converged()
+        await cluster.until_rows_agree("c", "a")
+
+
+async def test_a_state_that_is_rebuilt_from_the_log_passes_through_its_versions(
+    tmp_path: Path,
+) -> None:
+    """An initial member must not assume the newest format again, and so skip the migrations."""
+    old = previous_release(tmp_path / "release", SERVED_MIN - 1)
+    async with RealCluster(tmp_path, environment=old) as cluster:
+        await run_cli(cluster, old, "job", "submit", "mail", "send")
+        await cluster.kill(*"abc")
+        for file in cluster.nodes["c"].data_dir.glob("state.db*"):
+            file.unlink()
+        for node in cluster.nodes.values():
+            node.environment = {}
+        await cluster.start(*"abc")
+        await cluster.until_converged()
+        await cluster.until_rows_agree()
