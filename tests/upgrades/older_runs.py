@@ -61,6 +61,21 @@ async def timed(client: Any, folder: Path) -> dict[str, Any]:
     return {"timed": run}
 
 
+async def keyed(client: Any, folder: Path) -> dict[str, Any]:
+    """Leave a run that has an id and a key."""
+
+    @tremula.workflow("upgrade", name="keyed")
+    async def wait(run: tremula.Run) -> None:
+        await run.wait_for_signal("go")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(client.work, "upgrade", wait)
+        run = await client.start_workflow(wait, id="old", key="ann")
+        await rests(run)
+        nursery.cancel_scope.cancel()
+    return {"keyed": run}
+
+
 async def refunding(client: Any, folder: Path) -> dict[str, Any]:
     """Leave runs of refunding_flows.py before and after their cleanups."""
     await client.queue("refunds").define(lease="1s", backoff=["10ms"])
@@ -76,7 +91,7 @@ async def refunding(client: Any, folder: Path) -> dict[str, Any]:
 
 
 async def main(scenario: str, endpoint: str, folder: str) -> None:
-    begin = {"upgraded": upgraded, "timed": timed, "refunding": refunding}[scenario]
+    begin = {each.__name__: each for each in (upgraded, timed, keyed, refunding)}[scenario]
     async with tremula.open_trio_client(endpoint) as client:
         runs = await begin(client, Path(folder))
     print(json.dumps({name: run.id for name, run in runs.items()}))

@@ -1,14 +1,9 @@
 """A run that has cleaned up does not continue unasked, whichever release began it."""
 
-import os
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
@@ -16,25 +11,10 @@ from tests.harness.waiting import until
 from tests.tremula.workflows.workers import LONG, connect, fails, suspended
 from tests.upgrades import refunding_flows
 from tests.upgrades.refunding_flows import QUEUE
-from tests.upgrades.releases import uses_new_entries
+from tests.upgrades.releases import begin_runs, restart, worker
 
 pytestmark = pytest.mark.slow
 FORCE = "only a forced retry"
-
-
-@asynccontextmanager
-async def worker(cluster: RealCluster, environment: dict[str, str]) -> AsyncIterator[trio.Process]:
-    with (cluster.folder / "worker.log").open("ab") as log:
-        command = [sys.executable, "-P", refunding_flows.__file__, str(cluster.endpoint("a"))]
-        process = await trio.lowlevel.open_process(
-            command, env=os.environ | environment, stderr=log
-        )
-    try:
-        yield process
-    finally:
-        process.kill()
-        with trio.CancelScope(shield=True):
-            await process.wait()
 
 
 async def begin(client: Any, file: Path) -> Any:
@@ -44,9 +24,9 @@ async def begin(client: Any, file: Path) -> Any:
     return handle
 
 
-async def advance(handle: Any, file: Path, step: str = "refund") -> None:
+async def advance(handle: Any, file: Path) -> None:
     await handle.signal("go")
-    await until(lambda: step in file.read_text())
+    await until(lambda: "refund" in file.read_text())
     await suspended(handle)
 
 
@@ -59,23 +39,18 @@ async def test_a_run_of_an_earlier_release_stops_after_its_cleanup(
     repaired = tmp_path / "repaired"
     files = {name: tmp_path / name for name in ("refunded", "begun", "fallback", "killed")}
     async with RealCluster(tmp_path, "a", environment=old) as cluster:
-        async with connect(str(cluster.endpoint("a")), None) as client, worker(cluster, old):
-            runs = {name: await begin(client, file) for name, file in files.items()}
-            await advance(runs["refunded"], files["refunded"])
-            await advance(runs["fallback"], files["fallback"], "book")
-        await cluster.stop("a")
-        cluster.nodes["a"].environment = {}
-        await cluster.start("a")
+        async with worker(cluster, refunding_flows, old):
+            jobs = await begin_runs(cluster, "refunding", old)
+        await restart(cluster, "a", {})
         async with connect(str(cluster.endpoint("a")), None) as client:
-            await until(lambda: uses_new_entries(client))
-            runs = {name: client.job(QUEUE, each.id) for name, each in runs.items()}
+            runs = {name: client.job(QUEUE, job_id) for name, job_id in jobs.items()}
             fallback = runs.pop("fallback")
-            async with worker(cluster, {}) as process:
+            async with worker(cluster, refunding_flows, {}) as process:
                 await advance(runs["begun"], files["begun"])
                 await runs["killed"].signal("go")
                 await process.wait()
             repaired.touch()
-            async with worker(cluster, {}):
+            async with worker(cluster, refunding_flows, {}):
                 await fallback.signal("again")
                 await fallback.wait(timeout=LONG)
                 for name, run in runs.items():
@@ -96,14 +71,14 @@ async def test_a_run_that_has_continued_under_0_9_stops(tmp_path: Path) -> None:
         RealCluster(tmp_path, "a") as cluster,
         connect(str(cluster.endpoint("a")), None) as client,
     ):
-        async with worker(cluster, previous_release(tmp_path / "release", 16)):
+        async with worker(cluster, refunding_flows, previous_release(tmp_path / "release", 16)):
             handle = await begin(client, file)
             await advance(handle, file)
             (tmp_path / "repaired").touch()
             await handle.signal("again")
             await until(lambda: has_entry(handle, "packed"))
             await suspended(handle)
-        async with worker(cluster, {}):
+        async with worker(cluster, refunding_flows, {}):
             await handle.signal("packed")
             await fails(handle, FORCE)
     assert file.read_text().split() == ["charge", "refund"]
@@ -111,20 +86,3 @@ async def test_a_run_that_has_continued_under_0_9_stops(tmp_path: Path) -> None:
 
 async def has_entry(handle: Any, name: str) -> bool:
     return any(name in each["name"] for each in (await handle.timeline())["entries"])
-
-
-async def test_the_rule_applies_once_an_upgrade_from_0_8_is_confirmed(tmp_path: Path) -> None:
-    """Until then the worker warns, because the cluster cannot mark a cleanup."""
-    held = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": "15"}
-    async with (
-        RealCluster(tmp_path, "a", environment=held) as cluster,
-        connect(str(cluster.endpoint("a")), None) as client,
-        worker(cluster, {}),
-    ):
-        handle = await begin(client, tmp_path / "calls")
-        await advance(handle, tmp_path / "calls")
-        await client.request("upgrade.confirm")
-        (tmp_path / "repaired").touch()
-        await handle.signal("again")
-        await fails(handle, FORCE)
-    assert (tmp_path / "worker.log").read_text().count("retry_after_cleanup has no effect") == 1

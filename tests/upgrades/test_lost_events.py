@@ -1,4 +1,4 @@
-"""A consumer's check for lost events needs no new node and no further grant."""
+"""A consumer's check for lost events needs no further grant, also on the last release."""
 
 from pathlib import Path
 
@@ -7,7 +7,6 @@ import pytest
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tremula.client import ClientOptions, open_trio_client
-from tremula.errors import UnknownRequest
 
 MODES = ("partitioned", "competing")
 
@@ -18,7 +17,7 @@ async def test_the_check_does_not_disturb_a_consumer_with_a_narrow_token(
     tmp_path: Path, is_old: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Closing runs the check. The connection survives it, and neither side complains."""
-    environment = previous_release(tmp_path / "release", 12) if is_old else {}
+    environment = previous_release(tmp_path / "release") if is_old else {}
     cluster = RealCluster(tmp_path, "a", environment=environment)
     async with cluster, cluster.client() as operator:
         for mode in MODES:
@@ -35,10 +34,6 @@ async def test_the_check_does_not_disturb_a_consumer_with_a_narrow_token(
                 assert client.dispatcher.link is link
                 details = await group.describe()
                 assert (details["completed"], details["members"]) == (1, [])
-            if is_old:
-                with pytest.raises(UnknownRequest):
-                    await client.request("group.lost", ["g-competing"])
-            else:
-                assert await client.request("group.lost", ["g-competing"]) == 0
+            assert await client.request("group.lost", ["g-competing"]) == 0
         assert "group.lost" not in cluster.nodes["a"].log()
     assert not caplog.messages

@@ -1,4 +1,4 @@
-"""The `keep` of functions, from release 0.8 to a confirmed upgrade."""
+"""The `keep` of functions and its budget, on a real node."""
 
 from pathlib import Path
 
@@ -6,13 +6,10 @@ import pytest
 import trio
 
 from tests.harness.cli_node import run_at
-from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.tremula.workflows.workers import LONG, working
-from tests.upgrades.releases import restart
 from tremula import Client, Run, workflow
-from tremula.client.api.jobs import registration
 
 pytestmark = pytest.mark.slow
 
@@ -29,24 +26,15 @@ async def kept_hours(client: Client) -> int:
     return round((info["forgotten_ms"] - info["ended_ms"]) / 3_600_000)
 
 
-async def test_keep_applies_once_the_upgrade_is_confirmed(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Until then the worker warns. The budget survives a crash."""
-    monkeypatch.setattr(registration, "RETRY_S", 0.2)
-    old = previous_release(tmp_path / "release", 15)
-    async with RealCluster(tmp_path, "a", environment=old) as cluster:
+async def test_keep_applies_and_its_budget_survives_a_crash(tmp_path: Path) -> None:
+    """A reset returns to the default budget."""
+    async with RealCluster(tmp_path, "a") as cluster:
         endpoint = str(cluster.endpoint("a"))
-        async with working(endpoint, fulfil) as client:
-            assert await kept_hours(client) == 1
-        await restart(cluster, "a", {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": "15"})
         async with working(endpoint, fulfil) as client:
 
             async def is_kept() -> bool:
                 return await kept_hours(client) == 7 * 24
 
-            assert await kept_hours(client) == 1
-            await client.request("upgrade.confirm")
             await until(is_kept)
         command = (endpoint, "retention", "jobs", "--json")
         before = await trio.to_thread.run_sync(run_at, *command, "--max-bytes", "2GiB")
@@ -56,4 +44,3 @@ async def test_keep_applies_once_the_upgrade_is_confirmed(
         assert (await trio.to_thread.run_sync(run_at, *command)).json == before.json
         reset = await trio.to_thread.run_sync(run_at, *command, "--reset")
         assert reset.json["bytes_max"] == 2**30
-    assert caplog.text.count("kept only as in 0.8") == 2
