@@ -12,8 +12,6 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from typing import Any, Final
 
-import apsw
-
 from pubsub.apply import Apply
 from tremula.limits.keys import RESERVATION_MS_MAX, WRITE_DELAY_CONFLICTS, WRITE_DELAY_MS_MAX
 from tremula.values.read_sets import CONFLICT, reservation_ms, written_keys
@@ -94,17 +92,6 @@ def _reserve(apply: Apply, revision: int, keys: Iterable[str], duration_ms: int)
             " WHERE revision = ? AND conflicts >= ?",
             (min(until_ms, now_ms + WRITE_DELAY_MS_MAX), revision, WRITE_DELAY_CONFLICTS),
         )
-
-
-def last_delay_ms(connection: apsw.Connection) -> int:
-    """Return until when the writes to any key wait, on the elapsed clock, or 0. Hot path."""
-    return int(connection.execute("SELECT max(delay_until_ms) FROM key_reservations").get or 0)
-
-
-def delay_ms(connection: apsw.Connection, key: str) -> int:
-    """Return until when a write to a key waits, on the elapsed clock, or 0."""
-    query = "SELECT delay_until_ms FROM key_reservations WHERE key_digest = ?"
-    return int(connection.execute(query, (_digest(key),)).get or 0)
 
 
 def is_first_conflict(apply: Apply, revision: int) -> bool:

@@ -26,7 +26,7 @@ SHORT_LOG = "[raft]\nlog_bytes_max = 4194304\n"
 NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove", "certificate_role.set")
 
 
-async def send_every_request(client: TrioClient, entry_version: int) -> None:
+async def send_every_request(client: TrioClient) -> None:
     """Send the example of each request. Those of the new format must be refused harmlessly."""
 
     async def send(name: str, *arguments: Any) -> Any:

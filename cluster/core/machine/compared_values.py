@@ -12,7 +12,6 @@ are left for apply to reject. Arguments are copied, because their sender may use
 from hashlib import sha256
 from typing import Any, Final
 
-from cluster.core.machine import newer_writes
 from cluster.core.machine.plugins import plugins
 from pubsub.group_state.effect_unit import operations_of, replace_operations
 from tremula.limits.keys import VALUE_BYTES_MAX
@@ -28,19 +27,16 @@ def digest(value: bytes) -> bytes:
     return sha256(value).digest()
 
 
-def with_digests(name: str, args: Any, version: int) -> Any:
+def with_digests(name: str, args: Any) -> Any:
     """Return the arguments of an operation as they are logged. Hot path."""
     row = REQUESTS.get(name)
     if row is None or not (row.nests or name == CHECK):
         return args
     match row.nests, args:
         case "effects", [first, second, third, [*units], *rest]:
-            convert = _unit if version >= SINCE else newer_writes.checked_unit
-            return [first, second, third, [*map(convert, units)], *rest]
+            return [first, second, third, [*map(_unit, units)], *rest]
         case "request", [reason, str(inner), arguments] if inner != name:
-            return [reason, inner, with_digests(inner, arguments, version)]
-    if version < SINCE:
-        return args
+            return [reason, inner, with_digests(inner, arguments)]
     if (nesting := plugins().nestings.get(row.nests)) is not None:
         return nesting.with_digests(args)
     return _arguments(name, args)

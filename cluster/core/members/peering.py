@@ -322,7 +322,7 @@ class Peering:
         return self._addresses.advertisement() | {"client": self._clients.advertisement()}
 
     def received_addresses(self, source: str, message: Message) -> None:
-        if "client" in message:  # earlier releases do not send it
+        if "client" in message:  # only in the first message of a session
             self._clients.record(*message["client"])
         if self._addresses.record_all(message["known"], source):
             self._on_new_addresses()

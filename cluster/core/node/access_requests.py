@@ -12,7 +12,7 @@ from cluster.core.machine.access import quota_table, secrets
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.grants import parse
 from cluster.core.machine.access.secrets import TICKET_MS_DEFAULT, TICKET_MS_MAX
-from cluster.core.machine.access.tickets import KEYS_SINCE, keys_problem
+from cluster.core.machine.access.tickets import keys_problem
 from cluster.core.server.reads import catch_up
 from pubsub.wall_clock import correction_at
 from tremula.errors import Malformed, Rejected
@@ -103,13 +103,6 @@ async def create_ticket(
     if problem := validate_pattern(pattern) or keys_problem(key, key_prefix):
         raise Malformed(problem)
     keys = [] if key is None and key_prefix is None else [key, key_prefix]
-    if keys and node.machine.entry_version < KEYS_SINCE:
-        await catch_up(node)
-        if node.machine.entry_version < KEYS_SINCE:  # an older member would ignore the keys
-            raise Malformed(
-                "a ticket cannot have a key or a key_prefix until the upgrade is confirmed:"
-                " upgrade all members, and run `cluster upgrade confirm`"
-            )
     text = secrets.generate_token(node.random.randbytes, prefix=secrets.TICKET_PREFIX)
     presented = secrets.parse_token(text, secrets.TICKET_PREFIX)
     assert presented is not None, "just made"
@@ -138,7 +131,7 @@ def _describe(node: Node, name: str) -> dict[str, Any]:
 
 
 def _optional(quota_bytes: int | None) -> list[Any]:
-    """Omit a quota that is not given, because older releases accept no such argument."""
+    """Return the last argument of an operation, which is omitted if there is no quota."""
     return [] if quota_bytes is None else [quota_bytes]
 
 

@@ -33,7 +33,7 @@ async def initialize_cluster(
         if replica.core is not None and replica.core.leader is not None:
             limits = config.initial.retention_max_age_ms, config.initial.retention_max_bytes
             access = config.initial.admins, config.initial.certificate_role
-            token = filter(None, [config.initial.admin_token_hash])  # older nodes take no nil
+            token = filter(None, [config.initial.admin_token_hash])
             result = await client.propose(OPERATION, (*access, *limits, *token))
         if result is True:
             log.info("applied the [initial] settings")
@@ -41,7 +41,7 @@ async def initialize_cluster(
             warn_at = float("inf")
             log.warning(
                 "the client port stays closed until this node has the cluster's initial settings:"
-                " it must be a member, and reach a leader (of release 0.4, for admin_token_hash)",
+                " it must be a member, and reach a leader",
                 reason=str(result),
             )
         await trio.sleep(BACKOFF_S)

@@ -91,7 +91,6 @@ class LocalClient:
     def __init__(self, name: str, start: Callable[[bytes, Done], None], random: Random) -> None:
         self.principal = f"hooks@{name}"
         self.delays: WriteDelays | None = None  # set once the node has a state
-        self.entry_version: Callable[[], int] = lambda: 0  # the same
         self.observe_write: Callable[[float], None] = lambda seconds: None  # of each attempt
         self.start = start  # a write gate may replace it
         self._random = random
@@ -113,7 +112,7 @@ class LocalClient:
         actor = actor or self.principal
         if self.delays is not None and self.delays.is_on:
             await self.delays.wait(name, arguments)
-        arguments = with_digests(name, arguments, self.entry_version())
+        arguments = with_digests(name, arguments)
         session = self._session_of(actor)
         with trio.move_on_after(TIMEOUT_S):
             while True:

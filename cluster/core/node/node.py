@@ -253,7 +253,6 @@ class Node:
         )
         self.server = self.certificates.server = self._make_server()
         self.client.delays = self.server.delays
-        self.client.entry_version = lambda: self.machine.entry_version
         trust_local_tokens(self.server.admission, self.own_token, self.directory, self.random)
         index = self.replica.start_index()
         self.reporting = self._make_reporting(engine.core, storage, index)

@@ -114,8 +114,7 @@ class NodeReporter:
 
     def state_repaired(self, damage: str, source: str) -> None:
         """Report that a snapshot has replaced this node's damaged state."""
-        if self.machine().entry_version >= reports.REPAIRS_SINCE:
-            self._enqueue(SYSTEM_STATE_REPAIRED, (_short(damage), source))
+        self._enqueue(SYSTEM_STATE_REPAIRED, (_short(damage), source))
 
     def config_reloaded(
         self, accepted: bool, changes: Sequence[str], problems: Sequence[str]
@@ -208,8 +207,6 @@ class NodeReporter:
             self._snapshot, self._snapshot_at = None, now + SNAPSHOT_EVERY_S
 
     def _enqueue_counts(self, now: float) -> None:
-        if self.machine().entry_version < reports.AUDITED_SINCE:
-            return  # a member of an older release does not know these events
         for who, count in self._refusals.due(now):
             principal = None if who is None else _short(who[0])
             grant = None if count.example is None else _short(count.example)

@@ -9,8 +9,6 @@
 
 The wall clock shown to users is the steady clock plus an offset in the replicated state
 (pubsub/wall_clock.py). `new_offset` reports when a majority's clocks agree on a different time.
-Older releases have no offset. While the cluster has such a member, the steady clock itself is
-slewed towards the median of the voters' clocks, at most SLEW_MAX times as fast as real time.
 
 A new leader continues from where the previous leader's steady clock would be now. Any node that has
 heard from a leader since it started can compute that with its monotonic clock. After a restart of
@@ -32,13 +30,8 @@ Claim = tuple[int, int]
 """A node's estimate of the steady clock, and the term of the leader it got it from (0 if it is only
 from disk). The newest term wins, even if its clock is behind an older one."""
 
-SLEW_MAX = 1.1
-"""The maximum speed of the steady clock relative to real time, with members of an older release.
-
-Keys can expire early by this factor. A clock that is ahead slows down by the same factor.
-"""
 DRIFT_MAX = 1.001
-"""The same limit for all other clusters: above hardware drift, but too small to notice."""
+"""The limit on slewing the steady clock: above hardware drift, but too small to notice."""
 AGREE_MS = 10_000
 """Clocks within this distance of their median agree."""
 OFF_MS_MAX = 1000
@@ -73,8 +66,8 @@ class ClusterClock:
         remembered_ms: int | None = None,
         asleep_ms: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        self.offset_ms: int | None = None
-        """The wall clock minus the steady clock; None if the cluster has no offset yet."""
+        self.offset_ms = 0
+        """The wall clock minus the steady clock."""
         self._name = name
         self.wall_ms = wall_ms  # this machine's wall clock, which a voter reports to its leader
         self._asleep_ms = asleep_ms
@@ -149,7 +142,7 @@ class ClusterClock:
         self._followed_term = term
 
     def follow(self, steady_ms: int, now: float, term: int, elapsed_ms: int = 0) -> None:
-        """Record the clocks that the leader reports. Older releases report no elapsed clock."""
+        """Record the clocks that the leader reports."""
         self._elapsed = elapsed_ms
         # A delayed report is too low, which is safe.
         self._followed = steady_ms - self._local_ms(now)
@@ -199,19 +192,18 @@ class ClusterClock:
         if self.is_settled(now, voters):
             passed_ms = self._advance(now)
             before, self._steady = self._steady, self._steady + passed_ms
-            slew_max = SLEW_MAX if self.offset_ms is None else DRIFT_MAX
             target = self._target(now, voters)
             if target < self._steady:
-                self._steady = max(target, before + passed_ms / slew_max)
+                self._steady = max(target, before + passed_ms / DRIFT_MAX)
             else:
-                self._steady = min(target, before + passed_ms * slew_max)
+                self._steady = min(target, before + passed_ms * DRIFT_MAX)
         self._followed = self._steady - self._stamped_at
         return int(self._steady), int(self._elapsed)
 
     def new_offset(self, now: float, voters: Sequence[str]) -> int | None:
         """Return a new wall clock offset if a majority has agreed for a while that it is wrong."""
         off_ms = self.wall_error_ms(now, voters)
-        if off_ms is None or self.offset_ms is None or abs(off_ms) <= OFF_MS_MAX:
+        if off_ms is None or abs(off_ms) <= OFF_MS_MAX:
             self._wall_error = None
         elif self._wall_error is None or abs(off_ms - self._wall_error[0]) > OFF_MS_MAX:
             self._wall_error = off_ms, now
@@ -223,7 +215,7 @@ class ClusterClock:
     def wall_error_ms(self, now: float, voters: Sequence[str]) -> float | None:
         """Return how far the cluster's wall clock is behind the time that a majority agrees on."""
         agreed = self.agreed_ms(now, voters)
-        return None if agreed is None else agreed - (self.offset_ms or 0) - self.steady_now(now)
+        return None if agreed is None else agreed - self.offset_ms - self.steady_now(now)
 
     def clocks(self, now: float, voters: Sequence[str]) -> dict[str, float]:
         """Return the known wall clocks of the voters."""
@@ -232,8 +224,6 @@ class ClusterClock:
 
     def _target(self, now: float, voters: Sequence[str]) -> float:
         """Return the time that the steady clock is slewed towards, or else its own."""
-        if self.offset_ms is None:
-            return self._median(now, voters, self._voters_wall) or self._steady
         if now >= self._compared_at + COMPARE_EVERY_S:
             self._compared_at, self._off_ms = now, self.wall_error_ms(now, voters)
         off_ms = self._off_ms
@@ -287,7 +277,7 @@ class ClusterClock:
         if voter in self._claims:
             return self._claims[voter][1] + self._local_ms(now)
         reading = self._voters_wall(voter, now)
-        return None if reading is None else reading - (self.offset_ms or 0)
+        return None if reading is None else reading - self.offset_ms
 
 
 def _newest(claims: Iterable[tuple[int, float]], time: float) -> float | None:

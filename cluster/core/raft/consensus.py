@@ -77,7 +77,7 @@ class Consensus:
         self.term = self._election.term
         self.is_leader = False
         self.is_idle = False  # nothing waits for this follower's state; the driver sets it
-        self.needs_snapshot = False  # according to the leader; earlier releases do not say
+        self.needs_snapshot = False  # according to the leader
         # Only a hint; a linearizable read is needed to confirm it.
         self.leader: str | None = None
         # Not stored: the state's applied index is a lower bound for the commit index.
@@ -296,7 +296,7 @@ class Consensus:
         current = (message["last_log_term"], message["last_log_index"]) >= (last.term, last.index)
         granted = message["term"] > self.term and current and not self._leader_is_alive(now)
         reply = {"type": "pre_vote_reply", "term": self.term, "for": message["term"]}
-        if granted and self.copy is not None:  # which earlier releases take as a refusal
+        if granted and self.copy is not None:
             granted, reply["if_unanimous"] = False, True
         self.send(sender, {**reply, "granted": granted, **self._clock_fields()})
 
@@ -414,8 +414,8 @@ class Consensus:
         self._refresh_at = now + self.timing.heartbeat * REFRESH_SHARE
         self.needs_snapshot = "needs_snapshot" in message
         self._peer_stall = message["stall"]
-        self._quorum_fsync_s = message.get("fsync", 0.0)
-        self.clock.follow(message["wall"], now, term, message.get("elapsed", 0))
+        self._quorum_fsync_s = message["fsync"]
+        self.clock.follow(message["wall"], now, term, message["elapsed"])
         self._run_periodic(now)
         self._restart_election_timer(now)
         if self.copy is not None and (self.copy.term, self.copy.leader) != (term, leader):

@@ -353,7 +353,7 @@ class Replicator(Consensus):
         self._peer_stall = max(message["stall"], self._peer_stall * 0.9)
         if now >= progress.clock_read_at + self.timing.heartbeat * REFRESH_SHARE:
             progress.clock_read_at = now
-            progress.fsync_s = message.get("fsync", 0.0)
+            progress.fsync_s = message["fsync"]
             progress.stall_s = message["stall"]
             self.clock.observe(sender, message["wall"], now)
         if message["round"] > progress.round:

@@ -40,11 +40,11 @@ _POSITION: _Keys = {"term": _INT, "last_log_index": _INT, "last_log_term": _INT}
 _KEYS: dict[str, _Keys] = {
     "append_entries": {
         "term": _INT, "commit_index": _INT, "flight": _INT, "round": _INT, "stall": _NUMBER,
-        "wall": _INT,
+        "wall": _INT, "elapsed": _INT, "fsync": _NUMBER,
     },
     "append_reply": {
         "term": _INT, "match": _INT_OR_NONE, "reset_to": _INT_OR_NONE, "flight": _INT,
-        "round": _INT, "wall": _INT, "stall": _NUMBER,
+        "round": _INT, "wall": _INT, "stall": _NUMBER, "fsync": _NUMBER,
     },
     "request_vote": {**_POSITION, "transfer": _BOOL},
     "response_vote": {"term": _INT, "wall": _INT},
@@ -108,10 +108,7 @@ def check(frame: Any) -> Message | None:
 
 
 def _check_append(message: Message) -> bool:
-    if not _check_fsyncs(message):
-        return False
-    elapsed_ms = message.get("elapsed", 0)  # older releases omit it
-    if not (isinstance(elapsed_ms, int) and 0 <= elapsed_ms < NUMBER_MAX):
+    if not (_check_fsyncs(message) and 0 <= message["elapsed"] < NUMBER_MAX):
         return False
     if "prevLogIdx" not in message:
         return True  # a heartbeat
@@ -136,10 +133,7 @@ def _check_append(message: Message) -> bool:
 
 
 def _check_fsyncs(message: Message) -> bool:
-    usual_s = message.get("fsync", 0.0)  # older releases omit it
-    if not (isinstance(usual_s, _NUMBER) and 0 <= usual_s <= STALL_MAX_S):
-        return False
-    return bool(0 <= message["stall"] <= STALL_MAX_S)
+    return bool(0 <= message["fsync"] <= STALL_MAX_S and 0 <= message["stall"] <= STALL_MAX_S)
 
 
 def _check_claim(message: Message) -> bool:

@@ -50,7 +50,7 @@ class ReplicationProgress:
         self.heard_at = float("-inf")  # never in this term
         self.active_at = float("-inf")  # for check-quorum: `heard_at`, plus stalls and slow fsyncs
         self.clock_read_at = float("-inf")
-        self.fsync_s = 0.0  # its usual one; earlier releases do not report it
+        self.fsync_s = 0.0  # its usual one
         self.stall_s = 0.0  # its longest recent one
         self.connected = connected
         self.is_deferred = False  # its new entries wait, because the majority does not need it

@@ -17,16 +17,14 @@ from cluster.core.access.redaction import redact, restricted
 from cluster.core.access.rules import is_limited_to_own
 from cluster.core.access.targets import targeted, targets_of
 from cluster.core.machine.access import preconditions
-from cluster.core.machine.access.fingerprints import FINGERPRINTS_SINCE
 from cluster.core.machine.access.grants import ADMIN, Need, concealed, first_missing
 from cluster.core.machine.nesting import contents
-from cluster.core.machine.operations import PRECONDITIONS_SINCE, with_own_leases_only
+from cluster.core.machine.operations import with_own_leases_only
 from cluster.core.server.admission import Admission, Credentials, Rights
 from cluster.core.server.arguments import is_linearizable
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.node import ServedNode
 from tremula.errors import Forbidden, Stopping, TremulaError
-from tremula.events import sources
 from tremula.events.event import Event
 from tremula.protocol import EncodedList
 from tremula.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind, Request
@@ -148,10 +146,7 @@ class Authorizer:
         machine = self._node.machine
         if trace is not None and len(trace) > len(_NO_TRACE):
             correlation_id, causation_id, hops, traceparent, source = trace
-            logged_hops = [hops, source] if machine.entry_version >= sources.SINCE else hops
-            trace = [correlation_id, causation_id, logged_hops, traceparent]
-        if machine.entry_version < FINGERPRINTS_SINCE:
-            return trace
+            trace = [correlation_id, causation_id, [hops, source], traceparent]
         fingerprint = machine.fingerprints[self.admitted.principal]
         if self._own_only:
             fingerprint = with_own_leases_only(fingerprint)
@@ -160,13 +155,8 @@ class Authorizer:
     def with_preconditions(self, meta: LoggedMeta, name: str, args: list[Any]) -> LoggedMeta:
         """Add the state on which a request's check has depended. Call it in the same turn of the
         event loop as the check."""
-        machine, grants = self._node.machine, self.admitted.grants
-        if (
-            grants is None
-            or name not in targeted()
-            or machine.entry_version < PRECONDITIONS_SINCE
-            or first_missing(grants, [Need(ADMIN)]) is None
-        ):
+        grants = self.admitted.grants
+        if grants is None or name not in targeted() or first_missing(grants, [Need(ADMIN)]) is None:
             return meta
         return self.with_targets(meta, targets_of(name, args, grants))
 

@@ -19,14 +19,7 @@ from typing import Any
 
 import trio
 
-from cluster.core.machine.access.fingerprints import FINGERPRINTS_SINCE
-from cluster.core.machine.idempotency import (
-    KEYS_SINCE,
-    REPEATED_CALLS_SINCE,
-    OperationKey,
-    recall,
-    waiting_call,
-)
+from cluster.core.machine.idempotency import OperationKey, recall, waiting_call
 from cluster.core.machine.registry import allows_each
 from cluster.core.machine.sessions import NEW
 from cluster.core.net.socket_callbacks import receive_while
@@ -37,21 +30,11 @@ from cluster.core.server.dispatch import RequestDispatcher, serve_one_way
 from cluster.core.server.handshake import Handshake, send_and_linger
 from cluster.core.server.idempotency import unwrap, with_call_forms
 from cluster.core.server.node import ServedNode
-from cluster.core.server.older_submitters import mark_submissions
 from cluster.core.server.proposer import Proposer
 from cluster.core.server.reads import GET, Read, ReadScheduler
 from cluster.core.server.series import RequestSeries
 from tremula import protocol
-from tremula.errors import (
-    WRITE_QUEUE,
-    Malformed,
-    NoLeader,
-    Overloaded,
-    Stopping,
-    TremulaError,
-    UnknownRequest,
-)
-from tremula.jobs.validation import NO_DEFAULTS_SINCE
+from tremula.errors import WRITE_QUEUE, Malformed, NoLeader, Overloaded, Stopping, TremulaError
 from tremula.protocol import (
     ERROR,
     IDEMPOTENT,
@@ -62,9 +45,8 @@ from tremula.protocol import (
     Reader,
     decode_meta,
 )
-from tremula.requests import ACTIONS, MUTATIONS, PROPOSED
+from tremula.requests import ACTIONS, PROPOSED
 
-_WRITES = PROPOSED | MUTATIONS
 _DIAGNOSES = ("ping", "status", "doctor.node")
 Deferred = tuple[int, str, list[Any], Meta, OperationKey | None]
 
@@ -166,7 +148,7 @@ class Connection:
         return False
 
     # A request is deferred if a name is unknown here, its permission check needs a current state,
-    # this node is still catching up, or its idempotency key is not new.
+    # or its idempotency key is not new.
     def _start(self, requests: list[Any], now: float) -> list[Any]:
         """Start requests. Return those that have to wait because series used up the capacity."""
         caller, propose = self._caller, self._proposer.propose
@@ -176,7 +158,6 @@ class Connection:
         is_stopping = self._dispatcher.is_stopping or caller.is_leaving
         is_starting = self._dispatcher.is_starting
         untraced = authorizer.meta_of(None)  # logged with each write that has no trace
-        is_behind = untraced is None and self._is_behind()
         has_backlog = self._proposer.has_backlog
         timeout_ms: int | None = None
         due = caller.deadline(now, None)
@@ -214,13 +195,12 @@ class Connection:
                 if has_backlog and self._must_refuse(name, now):
                     raise Overloaded(WRITE_QUEUE)
                 is_get = name == GET and args and type(args[0]) is str
-                is_nested = not is_get and not SCALARS.issuperset(map(type, args))
-                if is_nested or caller.is_older_submitter:
-                    self._prepare_arguments(name, args)
+                if not is_get and not SCALARS.issuperset(map(type, args)):
+                    check_counts(name, args, self._callers.limits.batch_operations_max)
+                    check_structure(args)
                 if (
                     (name in self._resolvers and not self._resolve_name(name, args))
                     or (is_limited and not authorizer.may_start(name, args))
-                    or (is_behind and name in _WRITES)
                     or (key is not None and self._recall(key, name) is not NEW)
                 ):
                     self._defer(request_id, name, args, meta, key)
@@ -248,17 +228,6 @@ class Connection:
         self._refused += is_full
         return is_full
 
-    def _prepare_arguments(self, name: str, args: list[Any]) -> None:
-        check_counts(name, args, self._callers.limits.batch_operations_max)
-        check_structure(args)
-        self._mark_submissions(name, args)  # last: the client has sized the request without marks
-
-    def _mark_submissions(self, name: str, args: list[Any]) -> None:
-        """Mark the jobs of a Python client before 0.6, which knows no registered defaults."""
-        is_supported = self._node.machine.entry_version >= NO_DEFAULTS_SINCE
-        if is_supported and self._caller.is_older_submitter:
-            mark_submissions(name, args)
-
     def _resolve_name(self, name: str, args: list[Any]) -> bool:
         """Let a feature rewrite the names in `args`. Return False if one is unknown here."""
         grants = self._caller.authorizer.admitted.grants
@@ -266,9 +235,7 @@ class Connection:
 
     def _unwrap(self, wrapped: list[Any]) -> tuple[OperationKey, str, list[Any]]:
         key, name, args = unwrap(self._caller, self._callers.limits, wrapped)
-        if self._node.machine.entry_version >= REPEATED_CALLS_SINCE:
-            key = with_call_forms(key, name, args, self._resolve_name)
-        return key, name, args
+        return with_call_forms(key, name, args, self._resolve_name), name, args
 
     def _recall(self, key: OperationKey, name: str) -> Any:
         """Return NEW, or the response that this node's state has for an idempotency key.
@@ -276,8 +243,6 @@ class Connection:
         A repetition needs no log entry, so veto rules and full disks do not affect it.
         """
         machine = self._node.machine
-        if machine.entry_version < KEYS_SINCE:
-            return UnknownRequest(IDEMPOTENT)  # as from a node of an older release
         known = recall(machine.connection, key, name)
         # A waiting call may still fail and free its key. The session must then know the repetition.
         is_waiting = known is not NEW and waiting_call(machine.connection, key) is not None
@@ -315,7 +280,6 @@ class Connection:
             or self._dispatcher.is_starting
             or self._dispatcher.is_stopping
             or caller.is_leaving
-            or self._is_behind()
             or not allows_each(series.name, self._node.machine.entry_version)
             or not self._may_start_all(series)
         ):
@@ -339,15 +303,6 @@ class Connection:
             return False
 
     # --- the read barrier ---
-
-    def _is_behind(self) -> bool:
-        """Check whether this node's state is too old to authorize a write without a read barrier.
-
-        A new member's state has no tokens or revocations yet. It also has the oldest entry version,
-        in which a write carries no fingerprint of the caller's rights for apply to verify.
-        """
-        node = self._node
-        return node.machine.entry_version < FINGERPRINTS_SINCE and not node.has_caught_up()
 
     def _defer(
         self,
@@ -400,7 +355,6 @@ class Connection:
         try:
             if name in self._resolvers:
                 self._resolve_name(name, args)
-            self._mark_submissions(name, args)  # this node may only now know the entry version
             rights = caller.authorizer.check(name, args)
             if self._dispatcher.is_stopping or rights is not caller.rights:
                 raise Stopping  # the connection is about to close, and the client reconnects

@@ -20,7 +20,6 @@ from typing import Any
 
 import apsw
 
-from cluster.core.machine import state
 from cluster.core.server.backlogs import OpenIndex, with_lag
 from cluster.core.server.caller import Caller
 from cluster.core.server.context import ReadContext
@@ -33,7 +32,6 @@ from pubsub.consumption import Consumption
 from pubsub.group_state.group_tables import load_group
 from pubsub.log import SHARED_FROM_EVENTS
 from tremula.errors import Rejected, TremulaError
-from tremula.groups.failures import REPORTED_SINCE
 from tremula.limits.events import CREDITS_MAX
 from tremula.protocol import BOOKMARK, CHANGE, EVENTS, EncodedList, encode
 from tremula.values.rejection import Rejection
@@ -60,15 +58,12 @@ class GroupStream(Stream):
         self.packed = packed  # whether the member accepts events in their stored form
 
     def can_idle(self, scanned_to: int) -> bool:
-        """Register with `IdleGroups` for a wake-up, after `pump` has nothing more to send.
-
-        Return False if the cluster's entry version does not support idle readers.
-        """
-        idle, consumption = self._streams.idle_groups, self.consumption
-        consumption.idles = idle.is_available
-        if consumption.idles and not self.is_finished:
-            idle.add(consumption.group, self.wake, consumption.following())
-        return consumption.idles
+        """Register with `IdleGroups` for a wake-up, after `pump` has nothing more to send."""
+        consumption = self.consumption
+        consumption.idles = True
+        if not self.is_finished:
+            self._streams.idle_groups.add(consumption.group, self.wake, consumption.following())
+        return True
 
     def resume(self, scanned_to: int) -> None:
         """Unregister from `IdleGroups`, and skip the events that it found irrelevant meanwhile.
@@ -157,9 +152,8 @@ def describe_group(
     if described is None:
         raise unknown_group_error(connection, group)
     (found,) = with_lag(connection, open_index, [described])
-    # Members then send the failure history with a dead letter.
-    stores_failures = state.entry_version(connection) >= REPORTED_SINCE
-    return found | {"revision": log.last_revision(connection), "tells_failures": stores_failures}
+    # Members of release 0.9 send the failure history with a dead letter only if they see the flag.
+    return found | {"revision": log.last_revision(connection), "tells_failures": True}
 
 
 def lost_events(context: ReadContext, group: str) -> int:

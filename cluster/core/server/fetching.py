@@ -269,7 +269,7 @@ class Fetches:
         if state is None or state.jobs is not None or not state.is_drained:
             return
         has_read_all = group.scanned_to >= self._node.machine.revision
-        if (state.paused or has_read_all) and self._idle.is_available:
+        if state.paused or has_read_all:
             following = Idle(group.name, state.pattern, None, group.matched_to)
             self._idle.add(group.name, group.wake, None if state.paused else following)
             del self._awake[group]
@@ -380,8 +380,6 @@ class Fetches:
             group.matched_to = group.scanned_to = cursor
         position = group.scanned_to
         if cursor < position - BOOKMARK_REVISIONS:  # retention waits for it, and a fetch rescans
-            if not self._idle.is_available:
-                return 1
             self._idle.advance(position, [Idle(group.name, group.pattern.text, None, cursor)])
         matching = 0
         for _ in range(SAMPLES_MAX):

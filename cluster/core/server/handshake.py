@@ -19,7 +19,6 @@ from cluster.core.server.caller import Caller
 from cluster.core.server.counters import Counters
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.node import ServedNode
-from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula import protocol
 from tremula.errors import Malformed, NoLeader, TremulaError, Unauthorized
 from tremula.net.dialer import Session
@@ -126,7 +125,6 @@ class Handshake:
         return rights
 
     def _greeting_fields(self) -> dict[str, object]:
-        is_traced = self.node.machine.entry_version >= TRACED_SINCE
         ancestors = self.node.machine.cluster_id.ancestors
         return {
             "node": self.node.name,
@@ -147,7 +145,7 @@ class Handshake:
             "resumes_workers": True,
             "serves_workers_reads": True,
             "request_values_max": self.limits.request_values_max,
-            **({"traces_outcomes": True} if is_traced else {}),
+            "traces_outcomes": True,
             **({"ancestors": ancestors} if ancestors else {}),
         }
 

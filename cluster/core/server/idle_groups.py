@@ -41,11 +41,6 @@ class IdleGroups:
         self._scanned_to = 0  # no event up to here is for a following reader
         self._version = 0  # of the assignments
 
-    @property
-    def is_available(self) -> bool:
-        """Whether readers may be idle, which needs every node to know `group.advance`."""
-        return self._node.machine.entry_version >= idle_floors.SINCE
-
     def add(self, group: str, wake: Wake, following: Idle | None) -> None:
         """Wait for a change of a group. With `following`, the reader has read the whole log, and
         also waits for events."""

@@ -1,4 +1,4 @@
-"""Remove the lease from key rows, for clients of release 0.2, which require exactly six items."""
+"""Remove the lease from key rows, for clients whose greeting lacks `reads_leases`."""
 
 from typing import Any, Final
 

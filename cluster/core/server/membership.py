@@ -47,22 +47,16 @@ async def transfer(node: ServedNode, principal: str, name: str | None) -> object
 
 async def health(node: ServedNode, stopping: list[str] | None) -> object:
     """`member.health [stopping]`: count only the members that respond after the request arrived."""
-    began = trio.current_time()
     first_round = None
     while True:
-        waited_ms = (trio.current_time() - began) * 1000
         found: Any = await node.administer("health", None)
         if isinstance(found, TremulaError):
             return NotLeader(node.leader) if isinstance(found, OutcomeUnknown) else found
-        if rounds := found.pop("read_rounds", None):
-            # The leader numbers its rounds of heartbeats. A member has responded after this request
-            # only if it has echoed the round that the first poll has seen.
-            sent, echoed = map(tuple, rounds)
-            first_round = first_round or sent
-            is_current = echoed >= first_round
-        else:  # the leader runs 0.4
-            is_current = all((each["silent_ms"] or 0) <= waited_ms for each in found["members"])
-        if is_current:
+        # The leader numbers its rounds of heartbeats. A member has responded after this request
+        # only if it has echoed the round that the first poll has seen.
+        sent, echoed = map(tuple, found.pop("read_rounds"))
+        first_round = first_round or sent
+        if echoed >= first_round:
             return found | check_stop(found, stopping or ())
         await trio.sleep(HEALTH_POLL_INTERVAL_S)  # a silent member soon counts as unreachable
 

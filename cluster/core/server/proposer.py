@@ -18,7 +18,6 @@ import apsw
 import msgpack
 
 from cluster.core.access.targets import targeted
-from cluster.core.machine import newer_writes
 from cluster.core.machine.compared_values import with_digests
 from cluster.core.machine.operations import EACH
 from cluster.core.machine.operations import pack as pack_operation
@@ -122,9 +121,6 @@ class Proposer:
             raise Overloaded("the backlog of a node that was paused")
         if name in GUARDED:
             _guard(self._node.machine.connection, name, args)
-        is_older = self._node.machine.entry_version < newer_writes.SINCE
-        if is_older and (problem := newer_writes.refusal(name, args)):
-            raise Rejected(problem.code, problem.detail)
         hops = meta[META_HOPS - META_TRACE] if type(meta) is list else None
         if type(hops) is int and hops > EFFECT_HOPS_MAX:  # with a source, apply knows the limit
             detail = f"a chain of more than {EFFECT_HOPS_MAX} effects: check for a loop of handlers"
@@ -140,7 +136,7 @@ class Proposer:
             meta = caller.authorizer.with_preconditions(meta, name, args)
             caller.authorizer.limit_reservations(name, args)
         must_wait = self._delays.is_on and self._delays.must_wait(caller, name, args)
-        args = with_digests(name, args, self._node.machine.entry_version)
+        args = with_digests(name, args)
         operation = pack_operation(client_id, seq, name, args, caller.principal, meta)
         size = len(operation)
         caller.pending_bytes += size
@@ -216,13 +212,10 @@ class Proposer:
         """Propose a series of mutations in as few operations as the write gate allows."""
         authorizer = caller.authorizer
         submit, meta = self.submit_for(authorizer.admitted), authorizer.meta_of(series.trace)
-        is_refused = self._node.machine.entry_version < newer_writes.SINCE and any(
-            newer_writes.refusal(series.name, call) for call in series.calls
-        )
         must_wait = self._delays.is_on and any(
             self._delays.must_wait(caller, series.name, call) for call in series.calls
         )
-        if is_refused or must_wait:
+        if must_wait:
             self._propose_separately(caller, series, meta)
             return
         for part in series.parts(self._gate.calls_max):
@@ -247,9 +240,7 @@ class Proposer:
             caller.respond_to_series(series, results)
         elif isinstance(results, Rejection):
             # Nothing was applied, so propose each request separately. Either the write gate refuses
-            # one of them or did not see them, or the caller's rights have changed, or a leader
-            # of the first release wrote an entry of version 1, which has no series
-            # (cluster/core/machine/first_entries.py).
+            # one of them or did not see them, or the caller's rights have changed.
             self._propose_separately(caller, series, meta)
         else:
             for request_id in series.ids:

@@ -4,9 +4,10 @@ A *settle* and a *checkpoint* report the finished events of a consumer group, wi
 effects for each. The request's row names a `halve_` function, which returns the arguments of two
 smaller requests, or nothing if it cannot. Halving repeats until the parts are accepted.
 
-Newer clients split a settle or a checkpoint themselves. A client of release 0.2 would repeat such a
-checkpoint forever, and lose the outcomes of a settle. Each event stays atomic with its effects, but
-the request as a whole is not. The parts belong to no session: these operations are safe to repeat.
+A client whose greeting has `splits_outcomes` splits a settle or a checkpoint itself. Any other
+might repeat such a checkpoint forever, and lose the outcomes of a settle. Each event stays atomic
+with its effects, but the request as a whole is not. The parts belong to no session: these
+operations are safe to repeat.
 """
 
 from collections.abc import Callable

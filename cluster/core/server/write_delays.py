@@ -25,7 +25,7 @@ import trio
 from cluster.core.machine.nesting import contents, inner_lists
 from cluster.core.server.caller import Caller, Callers
 from cluster.core.server.node import ServedNode
-from pubsub.group_state import group_settings, released_reservations, reservations
+from pubsub.group_state import group_settings, reservations
 from pubsub.group_state.group_tables import load_group
 from tremula.requests import REQUESTS
 from tremula.values import read_sets
@@ -66,16 +66,11 @@ class WriteDelays:
 
     def refresh(self) -> None:
         """Follow the reservations after entries were applied. Hot path."""
-        table = released_reservations if self._has_old_format else reservations
-        self._until_ms = table.last_delay_ms(self._node.machine.connection)
+        self._until_ms = reservations.last_delay_ms(self._node.machine.connection)
         if self.is_on:
             self._changed.set()
             self._changed = trio.Event()
         self._update()
-
-    @property
-    def _has_old_format(self) -> bool:
-        return self._node.machine.entry_version < reservations.SINCE
 
     def _update(self) -> None:
         is_delaying = self._until_ms > 0 and self._until_ms > self._node.elapsed_ms()
@@ -133,11 +128,8 @@ class WriteDelays:
     def _left_s(self, write: _Write) -> float:
         """Return for how many more seconds any of the written keys is reserved."""
         connection, now_ms = self._node.machine.connection, self._node.elapsed_ms()
-        if self._has_old_format:
-            ends = [released_reservations.delay_ms(connection, key) for key in write.keys]
-        else:
-            found = (reservations.holders(connection, key, now_ms) for key in write.keys)
-            ends = [holder.delay_until_ms for holders in found for holder in holders]
+        found = (reservations.holders(connection, key, now_ms) for key in write.keys)
+        ends = [holder.delay_until_ms for holders in found for holder in holders]
         return max(0, max(ends, default=0) - now_ms) / 1000
 
     def _describe(self, name: str, args: list[Any]) -> _Write:

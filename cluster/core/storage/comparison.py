@@ -43,8 +43,6 @@ from cluster.core.system.logs import NodeLog
 from tremula.errors import Overloaded
 from tremula.version import VERSION
 
-COMPARES_SINCE: Final = 13
-"""A peer that supports this entry version understands the messages."""
 SLICE_BYTES: Final = 1 << 20
 SLICE_EVERY_S: Final = 4.0
 PASS_EVERY_S: Final = 30.0  # the pause after the last slice
@@ -181,9 +179,8 @@ class Comparisons:
         """Return the members that can take part now, including this node, which must lead."""
         core, names = self._core, [self._core.name]
         for name, peer in core.progress().items():
-            support = core.versions.find(name)
             is_current = core.is_responsive(name) and not peer.snapshotting
-            if is_current and support is not None and support.newest >= COMPARES_SINCE:
+            if is_current and core.is_connected(name):
                 names.append(name)
         return names
 
@@ -241,7 +238,7 @@ class Comparisons:
             has_started.set()
 
         try:
-            if leader is not None and self._can_order(leader):
+            if leader is not None and (self._core.is_leader or self._core.is_connected(leader)):
                 self._requests[request_id] = start
                 self._send(leader, {"type": "compare_request", "id": request_id, "paced": is_paced})
                 with trio.move_on_after(ORDER_TIMEOUT_S):
@@ -256,10 +253,6 @@ class Comparisons:
         if not verdict.differing and self._are_others_damaged(verdict.agreeing):
             return verdict._replace(is_confirmed=True)
         return verdict
-
-    def _can_order(self, leader: str) -> bool:
-        support = self._core.versions.find(leader)
-        return self._core.is_leader or (support is not None and support.newest >= COMPARES_SINCE)
 
     def _round(self, round_id: int) -> _Round:
         if round_id not in self._rounds and len(self._rounds) >= ROUNDS_MAX:

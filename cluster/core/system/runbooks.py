@@ -1,7 +1,7 @@
 """The runbook that explains each check of `cluster doctor`.
 
 The command and the gateway add it to a finding, because released clients reject a node's finding
-with an additional field. That also covers the findings of older nodes.
+with an additional field.
 """
 
 from dataclasses import asdict

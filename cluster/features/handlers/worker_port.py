@@ -166,7 +166,7 @@ class WorkerPort:
         meta = authorizer.with_preconditions(authorizer.meta_of(None), _CHECKPOINT, arguments)
         authorizer.limit_reservations(_CHECKPOINT, arguments)
         principal = authorizer.admitted.principal
-        arguments = with_digests(_CHECKPOINT, arguments, node.machine.entry_version)
+        arguments = with_digests(_CHECKPOINT, arguments)
         operation = operations.pack(
             client_id=0, request_seq=0, name=_CHECKPOINT, args=arguments, actor=principal, meta=meta
         )

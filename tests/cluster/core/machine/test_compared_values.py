@@ -6,7 +6,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster.core.machine.compared_values import SINCE, with_digests
+from cluster.core.machine.compared_values import with_digests
 from tests.cluster.features.etcd.model import with_history
 from tremula.values.read_sets import fingerprint
 
@@ -27,10 +27,10 @@ ETCD_TXN = [[[b"k", b"", "value", "=", SECRET]], [], []]
     ],
 )
 def test_no_compared_value_is_logged(name: str, args: Any) -> None:
-    """The sender's arguments stay as they are, and older nodes get those."""
+    """The sender's arguments stay as they are."""
     packed = msgpack.packb(args)
-    assert SECRET not in msgpack.packb(with_digests(name, args, SINCE))
-    assert msgpack.packb(with_digests(name, args, SINCE - 1)) == packed
+    assert SECRET not in msgpack.packb(with_digests(name, args))
+    assert msgpack.packb(args) == packed
 
 
 def test_digests_decide_as_their_values_do() -> None:
@@ -45,4 +45,4 @@ def test_digests_decide_as_their_values_do() -> None:
             "etcd.txn": [[[key.encode(), b"9", "value", operator, value]], [], []],
         }
         for name, args in operations.items():
-            assert driver.do(name, *with_digests(name, args, SINCE)) == driver.do(name, *args)
+            assert driver.do(name, *with_digests(name, args)) == driver.do(name, *args)

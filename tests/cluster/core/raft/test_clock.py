@@ -8,7 +8,6 @@ from cluster.core.raft.clock import (
     AGREED_S,
     REMEMBERED_MS,
     SETTLE_S,
-    SLEW_MAX,
     STALL_MAX_S,
     ClusterClock,
 )
@@ -133,7 +132,7 @@ def test_a_newly_started_leader_adopts_a_voters_cluster_time() -> None:
     assert machine.clock.is_settled(machine.now, VOTERS)
     assert machine.stamp()[0] == machine.true_ms - HOUR_MS
     machine.observe_voter("c")
-    assert machine.stamp(11.0)[0] == machine.true_ms - HOUR_MS + int(11_000 * (SLEW_MAX - 1))
+    assert machine.stamp(11.0)[0] == machine.true_ms - HOUR_MS
 
 
 def test_the_time_of_the_newer_leader_wins() -> None:
@@ -186,7 +185,7 @@ def test_operations_wait_a_bounded_time_for_clocks() -> None:
     assert machine.clock.is_settled(machine.now, VOTERS)
     late, _ = machine.stamp()
     machine.observe_voter("c")
-    assert machine.stamp(1.0)[0] == late + int(1000 * SLEW_MAX)
+    assert machine.stamp(1.0)[0] == late + 1000
 
 
 def test_a_delayed_reading_is_discounted() -> None:
@@ -202,34 +201,7 @@ def test_a_delayed_reading_is_discounted() -> None:
         assert machine.true_ms - 60 < machine.stamp()[0] <= machine.true_ms
     machine.observe_voter("b", -2000)
     machine.observe_voter("c", -2000)
-    before = machine.stamp()[0]
-    assert machine.stamp(1.0)[0] == before + int(1000 / SLEW_MAX)
-
-
-def test_a_jump_forward_is_slewed() -> None:
-    """When a quorum's clocks jump forward, the stamps catch up slightly faster than real time."""
-    machine = Machine()
-    machine.observe_voter("b")
-    first, _ = machine.stamp()
-    machine.off_ms = HOUR_MS
-    machine.observe_voter("b", HOUR_MS)
-    assert machine.stamp(10.0)[0] == first + 10_000 * SLEW_MAX
-    for _ in range(4000):
-        machine.stamp(10.0)
-    assert machine.stamp()[0] == machine.true_ms + HOUR_MS
-
-
-def test_a_jump_backward_is_slewed() -> None:
-    """When a quorum's clocks jump back, the stamps slow down but never stop or go back."""
-    machine = Machine()
-    machine.observe_voter("b")
-    first, _ = machine.stamp()
-    machine.off_ms = -HOUR_MS
-    machine.observe_voter("b", -HOUR_MS)
-    assert machine.stamp(11.0)[0] == first + 10_000
-    for _ in range(8000):
-        machine.stamp(10.0)
-    assert machine.stamp()[0] == machine.true_ms - HOUR_MS
+    assert machine.clock.agreed_ms(machine.now, VOTERS) == machine.true_ms - 2000
 
 
 def test_a_jump_of_the_leaders_clock_moves_no_other() -> None:
@@ -243,9 +215,8 @@ def test_a_jump_of_the_leaders_clock_moves_no_other() -> None:
 
 
 def all_known(off_ms: int = 0) -> Machine:
-    """Return a leader that has heard all voters, in a cluster that supports clock corrections."""
+    """Return a leader that has heard all voters."""
     machine = Machine(off_ms)
-    machine.clock.offset_ms = 0
     machine.observe_voter("b", off_ms)
     machine.observe_voter("c", off_ms)
     machine.stamp()

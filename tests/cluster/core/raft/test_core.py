@@ -203,7 +203,8 @@ def test_a_committed_entry_is_applied_only_when_durable() -> None:
     previous, entry = core.log.last, nodes.core("a").log.last
     message = {
         "type": "append_entries", "term": 1, "commit_index": entry.index, "flight": 0, "round": 0,
-        "stall": 0.0, "wall": 0, "entries": [list(entry)], "prevLogIdx": previous.index,
+        "stall": 0.0, "fsync": 0.0, "wall": 0, "elapsed": 0,
+        "entries": [list(entry)], "prevLogIdx": previous.index,
         "prevLogTerm": previous.term,
     }  # fmt: skip
     core.receive(nodes.now, "a", message)
@@ -366,7 +367,7 @@ def test_read_rounds_of_an_earlier_term_confirm_nothing() -> None:
     assert nodes.core("a").term > first
     late = {
         "type": "append_entries", "term": first, "commit_index": 1, "flight": 0, "round": 99,
-        "stall": 0.0, "wall": 0,
+        "stall": 0.0, "fsync": 0.0, "wall": 0, "elapsed": 0,
     }  # fmt: skip
     nodes.step("b", ("a", late))
     nodes.settle()
@@ -381,7 +382,7 @@ def test_a_node_that_forgot_what_it_acknowledged_stops() -> None:
     last = nodes.core("b").log.last.index
     heartbeat = {
         "type": "append_entries", "term": 1, "commit_index": last + 1, "flight": 0, "round": 0,
-        "stall": 0.0,
+        "stall": 0.0, "fsync": 0.0, "elapsed": 0,
         "wall": 0,
     }  # fmt: skip
     with pytest.raises(ForgottenEntries, match=f"ends at index {last}"):

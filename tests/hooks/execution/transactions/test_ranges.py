@@ -8,7 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.core.machine import indexed_records
-from cluster.core.machine.compared_values import with_digests
 from hooks.execution.transactions.uncommitted import Chain, Uncommitted
 from tests.hooks.execution.transactions.fleet import Cluster, Context
 from tests.hooks.execution.transactions.partition_owner import WRITE, Owner
@@ -117,15 +116,9 @@ def test_a_malformed_range_is_rejected(found: list[Any]) -> None:
         ["batch", [[["increment", "a", 1, 1_000, None]]]],
     ],
 )
-def test_an_older_cluster_asks_for_the_upgrade(effect: list[Any]) -> None:
-    """The node says so, because apply must respond as the previous release does."""
-    owner = Owner(version=13)
-    assert owner.do(effect[0], *effect[1]).code == "malformed"
-    units = [[0, owner.sent[0], [effect]], [0, owner.sent[1], [WRITE]]]
-    *_, logged = with_digests("group.checkpoint", ["g", "a", [], units], 13)
-    owner.checkpoint({revision: unit for _, revision, unit in logged})
-    (error,) = owner.dead_letters().values()
-    assert "until all members of the cluster are upgraded" in error
+def test_an_older_entry_rejects_the_newer_forms(effect: list[Any]) -> None:
+    """Apply must respond as the release that wrote it."""
+    assert Owner(version=13).do(effect[0], *effect[1]).code == "malformed"
 
 
 def test_the_async_types_have_the_same_methods() -> None:

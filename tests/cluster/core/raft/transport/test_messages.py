@@ -15,10 +15,12 @@ ROWS = [list(member("a"))]
 VALID: dict[str, dict[str, Any]] = {
     "append_entries": {
         "term": 3, "commit_index": 4, "flight": 0, "round": 1, "stall": 0.0, "wall": 5,
+        "elapsed": 0, "fsync": 0.0,
         "prevLogIdx": 4, "prevLogTerm": 2, "entries": [[b"\x00x", 5, 2], [b"\x00y", 6, 3]],
     },
     "append_reply": {
         "term": 3, "match": 6, "reset_to": None, "flight": 0, "round": 1, "wall": 5, "stall": 0.5,
+        "fsync": 0.0,
     },
     "request_vote": {"term": 3, "last_log_index": 6, "last_log_term": 3, "transfer": False},
     "response_vote": {"term": 3, "wall": 5},
@@ -111,7 +113,7 @@ def test_invalid_snapshot_chunks_are_rejected(changes: dict[str, Any]) -> None:
 
 
 def test_the_client_address_is_optional_but_validated() -> None:
-    """The client address in `whereabouts` must be valid, but older releases may omit it."""
+    """The client address in `whereabouts` must be valid, and only the first one has it."""
     for fields, is_valid in (
         ({}, True),
         ({"client": ["a", "u", "h:1"]}, True),

@@ -2,7 +2,6 @@
 
 import pytest
 
-from cluster.core.machine import newer_writes
 from cluster.features.handlers.timers import next_purge
 from pubsub.group_state import call_table, timer_table
 from tests.cluster.features.handlers.calls.scenarios import commit, deploy
@@ -51,11 +50,9 @@ def test_a_late_result_is_discarded_and_nothing_remains(driver: Driver) -> None:
     assert driver.connection.execute("SELECT calls, bytes FROM call_totals").get == (0, 0)
 
 
-def test_an_older_cluster_refuses_calls_and_timers() -> None:
+def test_an_older_entry_refuses_calls() -> None:
     """The message names the upgrade."""
     assert "upgraded" in Driver(version=13).do(*CALL).detail
-    for effect in (timer("a"), cancel_timer("n", key="a")):
-        assert "upgraded" in str(newer_writes.refusal(*effect))
 
 
 @pytest.mark.parametrize("version", [14, 15])
