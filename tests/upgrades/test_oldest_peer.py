@@ -100,9 +100,10 @@ async def test_a_founder_does_not_serve_a_cluster_that_others_have_formed_with_a
         await founder.start()
         await cluster.until_logged("a", "held back by b, c")
         await client.request("upgrade.confirm")
-        await restart(cluster, "c", {})  # only nodes of one release compare their rows
+        for label in "bc":
+            await restart(cluster, label, {})  # only nodes of one release compare their rows
         await cluster.until_converged()
-        await cluster.until_rows_agree("c", "a")
+        await cluster.until_rows_agree()
 
 
 async def test_a_state_that_is_rebuilt_from_the_log_passes_through_its_versions(
