@@ -116,7 +116,7 @@ def put(
     )
     if keep_ttl is not None:
         arguments += (None if lease is None else lease_id(lease), bool(keep_ttl))
-    elif lease is not None:  # nodes of older releases reject a fifth argument, even if it is null
+    elif lease is not None:  # a fifth argument that is null is a mark; see values/expiries.py
         arguments += (lease_id(lease),)
     effect = Effect("put", arguments)
     if type(value) not in _SCALARS:
@@ -157,7 +157,7 @@ def increment(
     if _number("amount", amount, -INTEGER_MAX - 1) is None:
         raise TypeError("amount: expected an integer, got None")
     arguments = (_text("key", key), amount)
-    if ttl is None and ttl_ms is None and lease is None:  # older releases take no more
+    if ttl is None and ttl_ms is None and lease is None:
         return Effect("increment", arguments)
     ttl_ms = _number("ttl_ms", in_ms("ttl", ttl, ttl_ms), 1)
     return Effect("increment", (*arguments, ttl_ms, None if lease is None else lease_id(lease)))

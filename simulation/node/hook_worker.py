@@ -17,7 +17,6 @@ import trio
 from tremula.client import TrioClient
 from tremula.client.api.hook_worker.attachment import HookAttachment
 from tremula.client.api.hook_worker.session import HookSession, Message
-from tremula.client.connection.link import Link
 from tremula.errors import TremulaError
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.earlier import SeriesState
@@ -214,19 +213,22 @@ class HookWorker(HookAttachment):
             self._session.link.session.close()
 
 
-class _OldSession(_ObservedSession):
-    def link_up(self, link: Link) -> None:
-        link.node_info.pop("resumes_workers", None)
-        super().link_up(link)
+class _PlainSession(_ObservedSession):
+    def _attach_arguments(self) -> list[object]:
+        hooks = [{**each, "overlap": None} for each in self._hooks]
+        return [self._worker.name, hooks, self._is_resumed]
+
+    def _lets_attempts_survive(self) -> bool:
+        return False
 
     def report_stalls(self) -> None:
         pass
 
 
-class OldHookWorker(HookWorker):
+class PlainHookWorker(HookWorker):
     """Like a worker of 0.7, it stops its attempts with its session, and reports no stalls."""
 
-    _session_type = _OldSession
+    _session_type = _PlainSession
 
 
 def _plan_of(name: str) -> FunctionPlan:

@@ -29,8 +29,7 @@ _POLICY_OPTIONS: Final = ("timeout", "max_attempts", "backoff", "backoff_max")
 class Policy(NamedTuple):
     """A function's options, as its worker needs them.
 
-    It registers `defaults`, and applies the retries itself to a job that has not got them, as on a
-    cluster of an earlier release.
+    It registers `defaults`, and applies the retries itself to a job that has not got them.
     """
 
     timeout_ms: int | None = None

@@ -68,10 +68,6 @@ _QUEUE_OPTIONS_11: Final[dict[str, Option]] = {
     "rate_ms": count(0, JOB_KEEP_MS_MAX),
 }
 QUEUE_OPTIONS: Final = _QUEUE_OPTIONS_11 | {"backoff_max_ms": JOB_OPTIONS["backoff_max_ms"]}
-_REFUSED_BEFORE_12: Final = (
-    *(f'job.submit: there is no option "{name}"' for name in JOB_OPTIONS_SINCE_12),
-    'queue.define: there is no option "backoff_max_ms"',
-)
 
 
 def job_options_at(version: int) -> dict[str, Option]:
@@ -84,21 +80,6 @@ def job_options_at(version: int) -> dict[str, Option]:
 def queue_options_at(version: int) -> dict[str, Option]:
     """Return the options that a queue may have in an entry of this version."""
     return QUEUE_OPTIONS if version >= 12 else _QUEUE_OPTIONS_11
-
-
-def upgrade_advice(detail: str) -> str | None:
-    """Reword the rejection of an option that is too new for the cluster, or return None.
-
-    The state machine cannot say this itself: it stores the text, as the earlier release does.
-    """
-    for refusal in _REFUSED_BEFORE_12:
-        context, found, _ = detail.partition(refusal)
-        if found:
-            return (
-                f"{context}{refusal} until the upgrade is confirmed: upgrade all members, and run"
-                " `cluster upgrade confirm`"
-            )
-    return None
 
 
 def validate_options(options: Any, known: Mapping[str, Option]) -> str | None:

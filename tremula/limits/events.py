@@ -153,6 +153,7 @@ JOB_TAGS_MAX: Final = 16  # tags of one job
 JOB_KEEP_MS_MAX: Final = 366 * 86_400_000  # how long a finished job can be kept
 RESULT_BYTES_MAX: Final = 1024 * 1024  # of a job or step: the same as a payload
 OLDER_RESULT_BYTES_MAX: Final = 64 * 1024  # before entry version 13
+LARGE_RESULT_BYTES: Final = 64 * 1024  # a larger result may not fit into a node's requests
 
 # Checkpoints and dead letters.
 COMPLETIONS_MAX: Final = 4_096  # completed events above the floor of one partition

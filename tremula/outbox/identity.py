@@ -74,7 +74,7 @@ class OutboxIdentity:
         digest = _DIGEST.fullmatch((leader.value or b"").decode(errors="replace"))
         if digest is not None and digest[1] != self.location.origin.digest:
             return True
-        return leader.token != self._table.token()  # relays of version 0.4 have no digest
+        return leader.token != self._table.token()
 
     def mark_as_copy(self) -> None:
         self._table.claim(self.name, _COPY_TOKEN)

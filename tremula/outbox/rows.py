@@ -41,8 +41,6 @@ from tremula.values import exact_json
 from tremula.values.lease_ids import format_lease_id, parse_lease_id
 
 _EFFECTS: Final = [name for name, row in REQUESTS.items() if row.effect and not row.nests]
-# A version of the Raft log's format. Arguments that were added after it are left out if null.
-_OLDER_VERSION: Final = 13
 # How `encode` writes an event without headers or options: the text before and after its payload.
 # The character class is printable ASCII without the quote and the backslash, which need escapes.
 _EVENT_START: Final = re.compile(
@@ -58,7 +56,6 @@ class _Form(NamedTuple):
     binary: dict[str, str]  # the field that names the encoding of each binary argument
     known: frozenset[str]
     required: frozenset[str]
-    recent: int  # how many of the last arguments an older cluster rejects, even if they are null
 
 
 def encode(effect: Effect) -> str:
@@ -110,11 +107,7 @@ def decode(text: str | bytes) -> list[Any]:
     except (AttributeError, TypeError, ValueError, RecursionError) as error:
         raise Malformed(f"invalid {field}: {error}") from None
     _check_sizes(form, fields)
-    item = [name, *map(fields.get, form.arguments)]
-    for _ in range(form.recent):
-        if item[-1] is None:
-            item.pop()
-    return item
+    return [name, *map(fields.get, form.arguments)]
 
 
 @cache
@@ -125,8 +118,7 @@ def _form(name: str) -> _Form:
     types = REQUESTS[name].argument_annotations
     binary = {each: f"{each}_encoding" for each in types if types[each].startswith("bytes")}
     required = frozenset(each for each in types if not types[each].endswith("None"))
-    recent = sum(since > _OLDER_VERSION for since in REQUESTS[name].arguments_since)
-    return _Form(tuple(types), binary, frozenset((*types, *binary.values())), required, recent)
+    return _Form(tuple(types), binary, frozenset((*types, *binary.values())), required)
 
 
 def _bytes(fields: dict[str, Any], name: str, encoding: object) -> bytes:

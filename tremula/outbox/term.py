@@ -28,7 +28,6 @@ from tremula import errors
 from tremula.client.api.client import Client
 from tremula.client.blocking import BlockingClient
 from tremula.client.facades.locks import BlockingHeldLock
-from tremula.jobs.validation import upgrade_advice
 from tremula.limits.keys import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_ROWS_MAX, OUTBOX_ROW_BYTES_MAX
 from tremula.outbox.errors import Locked, OutboxError
 from tremula.outbox.postponed import PostponedRows
@@ -42,12 +41,6 @@ _CAUSED_BY_A_ROW: Final = (
     errors.Rejected, errors.Vetoed, errors.Forbidden, errors.Malformed, errors.LimitExceeded,
     errors.QuotaExceeded, errors.NodeFault,
 )  # fmt: skip
-# Older entry versions reject newer effects as malformed, with texts that start like these. Sessions
-# store the texts, so they are fixed.
-_NEEDS_UPGRADE: Final = (
-    "txn: the items are ",
-    "job.submit: priority: expected one of critical, high, normal, low",
-)
 
 Batch = list[tuple[int, int, list[Any]]]  # the id, nonce and operation of each row
 
@@ -188,9 +181,7 @@ class RelayTerm:
         if reason not in self._refused:
             _confirm(self._send([]))  # raises if the cluster refuses the relay, and not the row
         is_full = isinstance(error, errors.Rejected) and error.reason == "limit_exceeded"
-        if isinstance(error, errors.Rejected) and _needs_upgrade(error.detail):
-            reason = "the cluster uses an older format; see `cluster upgrade status`"
-        elif not (is_full or is_unavailable):
+        if not (is_full or is_unavailable):
             self._refused[reason].append((row_id, nonce))
             return []
         self._postponed.add(row_id, operation, POSTPONED + reason, is_suspect=not is_full)
@@ -227,7 +218,3 @@ def _reason(error: Exception) -> str:
     return (
         "; ".join((str(error), *getattr(error, "__notes__", ()))).encode("unicode_escape").decode()
     )
-
-
-def _needs_upgrade(detail: str) -> bool:
-    return detail.startswith(_NEEDS_UPGRADE) or upgrade_advice(detail) is not None

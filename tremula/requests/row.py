@@ -231,7 +231,7 @@ class Request(_Columns):
     def level_position(self) -> int:
         """The position of the level: after the arguments, unless the row declares `level`.
 
-        A row does so when it gains arguments, because released clients send the level there.
+        A row does so when it gains arguments, because clients already send the level there.
         """
         names = self.argument_names
         return names.index("level") if "level" in names else len(names)

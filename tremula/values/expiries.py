@@ -4,8 +4,8 @@ A transaction must say what its put does to the expiry of a key that it has read
 none, it need not. But its read set validates only values, so another writer may add one before the
 commit. The transaction therefore *marks* such a put, and the node lets it keep what it finds.
 
-The mark is a fifth argument that is null, which every release applies as a plain put. `keep_ttl`
-itself would make veto rules tie each such put to the stored key, and older clusters refuse it.
+The mark is a fifth argument that is null, which is applied as a plain put. `keep_ttl` itself would
+make veto rules tie each such put to the stored key.
 """
 
 from collections.abc import Mapping, Sequence

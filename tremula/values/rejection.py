@@ -26,7 +26,7 @@ def format_hint(name: str) -> str:
 def split_hint(detail: str) -> tuple[str, str | None]:
     """Split a detail into its text and the name that `format_hint` appended, if any.
 
-    The suffix is part of the protocol: released nodes send no separate field for the name.
+    The suffix is part of the protocol: nodes send no separate field for the name.
     """
     text, found, name = detail.rpartition(_HINT_START)
     return (text, name.removesuffix(_HINT_END)) if found else (detail, None)

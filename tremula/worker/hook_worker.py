@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from tremula.client import open_trio_client
-from tremula.client.api.hook_worker.attachment import TOO_OLD, WATCH_INTERVAL_S, HookAttachment
+from tremula.client.api.hook_worker.attachment import WATCH_INTERVAL_S, HookAttachment
 from tremula.client.connection.environment import ConnectionSettings
 from tremula.errors import NoLeader
 from tremula.groups.worker_session import HookRefusal
@@ -70,8 +70,6 @@ class HookWorker(HookAttachment):
     def problem(self) -> str | None:
         """Return why this worker should not replace another one, or None."""
         has_jobs = bool(self.template.routes)
-        if self._is_cluster_too_old:
-            return None if has_jobs else TOO_OLD
         for name, reason, _ in self.refusals.values():
             if reason == "conflict" or (reason != "on_nodes" and not has_jobs):
                 return f'the hook "{name}" was refused'

@@ -91,24 +91,22 @@ class JournaledCall(ABC):
     async def record(self, request: str, *args: Any, last: tuple[Any, ...] = ()) -> ReplayEntry:
         """Write the call's entry with a request, and add it to the local journal. Hot path.
 
-        If the cluster supports them, details for later replays go between `args` and `last`. They
-        include the pending receipts, which record the order in which the function got its outcomes.
+        Details for later replays go between `args` and `last`. They include the pending receipts,
+        which record the order in which the function got its outcomes.
         """
         journal = self.journal
         receipts = journal.take_receipts()
-        if journal.has_details:
-            details = [
-                self.fingerprint,
-                self.is_in_branch,
-                self.is_cleanup,
-                self.is_cancellable,
-                receipts,
-            ]
-            if self.swallowed or journal.must_record_rule:
-                details += [not journal.must_record_rule, self.swallowed]
-            args = (*args, details, *last)
+        details = [
+            self.fingerprint,
+            self.is_in_branch,
+            self.is_cleanup,
+            self.is_cancellable,
+            receipts,
+        ]
+        if self.swallowed or journal.must_record_rule:
+            details += [not journal.must_record_rule, self.swallowed]
         try:
-            number, state = await self.attempt.send(request, *args)
+            number, state = await self.attempt.send(request, *args, details, *last)
         except REFUSALS:
             journal.receipts += receipts
             raise

@@ -16,7 +16,7 @@ from itertools import takewhile
 from typing import Any, Final
 
 from tremula.workflows.calls import JournaledCall
-from tremula.workflows.entries import CANCELLED, ReplayEntry
+from tremula.workflows.entries import CANCELLED
 from tremula.workflows.journal import Journal
 from tremula.workflows.types import LookAhead
 
@@ -80,11 +80,9 @@ class Cancellation:
         if call.is_cleanup or not await self._interrupts(call):
             call.is_cancellable = not (call.is_cleanup or self._was_recorded or self._is_raised)
             await call.start()
-        elif self._journal.has_details or not (self._was_recorded or self._is_reached):
+        else:
             call.is_cancellable = True
             await call.record_cancellation()
-        else:  # Entry version 11 records a cancellation once. A replay comes here again.
-            self._journal.entries[call.name] = ReplayEntry(call.name, call.kind, 0, CANCELLED)
 
     async def _interrupts(self, call: JournaledCall) -> bool:
         """Return whether the cancellation applies to a call that is about to start."""

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 from tremula.effects import Effect
 from tremula.events.event import ERASED_TEXT
-from tremula.jobs.validation import JOB_OPTIONS_SINCE_12
 from tremula.limits.workflows import CHILDREN_STARTED_MAX
 from tremula.values import zoned_json
 from tremula.workflows import fingerprints
@@ -19,7 +18,6 @@ from tremula.workflows.journal import Journal
 from tremula.workflows.types import StepFailed
 
 PAGE_BYTES: Final = 512 * 1024  # of the children in one request, unless the first is larger
-_NEW_OPTIONS: Final = ("unique_key", *JOB_OPTIONS_SINCE_12)
 
 
 class ChildrenCall(JournaledCall):
@@ -56,8 +54,6 @@ class ChildrenCall(JournaledCall):
         entry = self.entry
         started = entry.children["started"] if entry is not None and entry.children else 0
         page = _fit_into_request(self.jobs[started : started + CHILDREN_STARTED_MAX])
-        if any(map(_has_new_option, page)):
-            self.journal.require_details("an option of this child")
         total = len(self.jobs)
         units = self.attempt.units(page)
         entry = await self.record("workflow.spawn", units, self.name, started, total)
@@ -127,8 +123,3 @@ def _fit_into_request(jobs: list[Effect]) -> list[Effect]:
 def _is_debounced(job: Effect) -> bool:
     options = job.arguments[-1]
     return isinstance(options, dict) and "debounce_ms" in options
-
-
-def _has_new_option(job: Effect) -> bool:
-    options = job.arguments[-1]
-    return isinstance(options, dict) and not options.keys().isdisjoint(_NEW_OPTIONS)

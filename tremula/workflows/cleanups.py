@@ -38,7 +38,6 @@ _CONTINUED: Final = (
     "this has cleaned up after an exception, and the run has continued although a replay did not"
     " raise that exception again"
 )
-_HELD: Final = "retry_after_cleanup has no effect until the upgrade to 0.9 is confirmed"
 
 
 async def apply_rule(journal: Journal, of_workflow: bool | None) -> None:
@@ -51,10 +50,6 @@ async def apply_rule(journal: Journal, of_workflow: bool | None) -> None:
     of_project = project.setting("retry_after_cleanup") == "true"
     if of_project if of_workflow is None else of_workflow:
         return  # unless the run has recorded the opposite
-    if not journal.begun.has_cleanups:
-        if journal.is_blank:
-            attempt.warn(_HELD)
-        return
     journal.retry_after_cleanup = False
     if not journal.has_cleanup_rule:
         # A recorded rule would say that all of its cleanup is marked.
@@ -116,8 +111,7 @@ class Cleanups:
             self._unswallowed[call] = _Handler(call.task, waiters, tasks)
 
     def needs_mark(self, call: JournaledCall) -> bool:
-        is_new = call in self._errors and call.name not in self._marked
-        return is_new and self._journal.begun.has_cleanups
+        return call in self._errors and call.name not in self._marked
 
     async def mark(self, call: JournaledCall) -> None:
         """Record a cleanup before it starts, because its worker may die right after its effect."""

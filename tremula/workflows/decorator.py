@@ -236,21 +236,7 @@ def _leased_run(definition: Definition, context: Any) -> LeasedRun:
         name=submitted.topic,
         job_id=submitted.revision,
         begun=submitted.data[PublishedData.BEGUN] if has_begun else None,
-        claimed_origin=_claimed_origin(submitted),
     )
-
-
-def _claimed_origin(submitted: Event) -> int | None:
-    """Return the event that a job's header names, if that is also the cause of its submission.
-
-    `_start` writes that header as "REVISION" or "REVISION KEY". The run's waits see the events
-    after this revision.
-    """
-    revision, _, _ = submitted.headers.get(EVENT_HEADER, "").partition(" ")
-    cause = submitted.causation_id
-    if isinstance(cause, int) and revision == str(cause):
-        return min(cause, submitted.revision)
-    return None
 
 
 def _start(target: Any, id_of: Callable[[Event], str], event: Event) -> list[Effect]:

@@ -72,7 +72,6 @@ async def adopt_replaced_wait(call: WaitCall, root: object, look_ahead: LookAhea
             continue  # the code still has that wait
         if entry.name not in replay.unreached:
             continue  # another branch has taken it meanwhile
-        journal.require_details(f'replacing the wait "{entry.name}"')
         replay.reach(entry.name, call.task)
         await call.attempt.send("workflow.rename", entry.name, call.name)
         replay.rename(entry.name, call.name)
@@ -116,8 +115,6 @@ async def repeat_unrecorded_timeout(
 
 async def release_signals(journal: Journal, names: Iterable[str], wanted: set[On] | None) -> None:
     """Withdraw those of these waits that would keep a wanted signal, or any, from the function."""
-    if not journal.has_details:
-        return
     for name in reversed(list(names)):  # each signal goes back to the front of the buffer
         entry = journal.entries[name]
         signals = {on for on in sources_of(entry) if on.kind == "signal"}

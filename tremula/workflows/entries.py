@@ -28,10 +28,7 @@ RESTART_ENTRY: Final = "#restart"
 TIMER_PREFIX: Final = "#timer "  # of a sleep that stands for a timer of asyncio or trio
 GENERATED_ID_PREFIX: Final = "run-"
 INTERRUPTED_ERROR: Final = "Interrupted: the task that awaited it was cancelled"
-"""The stored mark of an interrupted entry. Do not reword it.
-
-A state of its own would not do: workers of release 0.4 take an unknown state for a success.
-"""
+"""The stored mark of an interrupted entry. Do not reword it."""
 
 
 @dataclass(slots=True)

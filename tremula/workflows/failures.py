@@ -17,7 +17,7 @@ from math import inf
 from typing import Any, Final
 
 from tremula.lazy_imports import trio
-from tremula.limits.workflows import ENTRIES_WAITING_MAX, JOURNAL_ENTRIES_MAX
+from tremula.limits.workflows import JOURNAL_ENTRIES_MAX
 from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.calls.tracebacks import error_line, error_text
 from tremula.runtime.tasks.callables import errors_in
@@ -175,7 +175,7 @@ def _is_timeout(error: BaseException) -> bool:
 
 def _is_timeout_recorded(journal: Journal, cancelled: list[JournaledCall]) -> bool:
     """Check whether every replay would cancel these calls again."""
-    if not (cancelled and journal.begun.has_timers):
+    if not cancelled:
         return False
     has_fired = any(map(journal.replay.was_received, journal.replay.timers.values()))
     return has_fired or any(map(_is_interrupted, cancelled))
@@ -221,14 +221,11 @@ async def abort(
         final = [_summary(each) for each in errors if isinstance(each, Exception)] or [_CANCELLED]
         advice = _CLEANED_UP.format(cleanup.name)
 
-    limit = JOURNAL_ENTRIES_MAX if journal.has_calls else ENTRIES_WAITING_MAX
-    names = [call.name for call in culprits][:limit]
+    names = [call.name for call in culprits][:JOURNAL_ENTRIES_MAX]
     if final and advice and not journal.retry_after_cleanup:  # a deploy may change the replay
         await attempt.send("workflow.abort", names, True, True)
-    elif names and journal.has_details:
+    elif names:
         await attempt.send("workflow.abort", names, compensation is not None)
-    elif names and compensation is None:
-        await attempt.send("workflow.abort", names)
 
     if has_timed_out:
         for call in history.cancelled:

@@ -96,8 +96,6 @@ class HookCall(JournaledCall):
         return not self.is_abandoned
 
     async def start(self) -> None:
-        if not self.journal.has_calls:
-            raise self.attempt.postpone("run.call needs the upgrade to 0.8 to be confirmed")
         units = self.attempt.units([] if self.is_abandoned else [self._effect])
         entry = await self.record("workflow.call", units, self.name)
         if self._hook not in self._slow_hooks:

@@ -57,30 +57,16 @@ class Interruptions:
     async def _record(self, interruption: _Interruption) -> None:
         call = interruption.call
         took_ms = None if call.started_at is None else self._attempt.ms_since(call.started_at)
-        if self._journal.has_details:  # since entry version 12
-            # A request carries only the first receipts, and this one must commit with its entry.
-            self._journal.receipts.insert(0, (call.name, interruption.position))
-            after_ms = self._replay_wait_ms(interruption)
-            entry = await call.record("workflow.interrupt", call.name, call.kind, took_ms, after_ms)
-            entry.error = INTERRUPTED_ERROR
-        elif call.kind == "step":
-            await _record_as_failed_step(call, took_ms or 0)
+        # A request carries only the first receipts, and this one must commit with its entry.
+        self._journal.receipts.insert(0, (call.name, interruption.position))
+        after_ms = self._replay_wait_ms(interruption)
+        entry = await call.record("workflow.interrupt", call.name, call.kind, took_ms, after_ms)
+        entry.error = INTERRUPTED_ERROR
 
     def _replay_wait_ms(self, interruption: _Interruption) -> int:
         """Return how long a replay may have to wait until the function cancels the call again.
 
-        That includes the timers that this attempt has skipped: a worker of release 0.5 skips none.
+        That includes the timers that this attempt has skipped.
         """
         elapsed_ms = round((interruption.at - self._attempt.started_at) * 1000)
         return min(elapsed_ms + self._journal.replay.skipped_ms(), DELAY_MS_MAX)
-
-
-async def _record_as_failed_step(call: JournaledCall, took_ms: int) -> None:
-    """Record an interruption in the only form that entry version 11 has."""
-    effects: list[object] = []
-    is_cleanup = True  # so that even a cancelled run accepts it
-    result = None
-    entry = await call.record(
-        "workflow.step", effects, call.name, is_cleanup, took_ms, result, INTERRUPTED_ERROR
-    )
-    entry.error = INTERRUPTED_ERROR

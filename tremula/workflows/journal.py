@@ -6,9 +6,6 @@ replays their outcomes. Besides entries, the worker reports:
 - *Receipts*: pairs of an entry's name and its position in the order in which the function got its
   outcomes. They travel with the next write.
 - *Notes*: the run's status, tags, warnings and swallowed exceptions, which need their own requests.
-
-A cluster stores these only from entry version 12 of its Raft log (release 0.5). `has_details` says
-whether it does.
 """
 
 from collections.abc import Sequence
@@ -41,30 +38,20 @@ class Begun(NamedTuple):
     restarts: int
     is_cancelled: bool
     submitted_ms: int
-    origin: int | None = None
-    has_timers: bool = False
+    origin: int | None = None  # the revision of the event that started the run
+    has_timers: bool = True  # unused
     has_all_steps: bool = False
-    has_cleanups: bool = False
 
 
 class Journal:
     """The entries of a run by name."""
 
-    def __init__(
-        self, attempt: RunAttempt, begun: Sequence[Any], claimed_origin: int | None
-    ) -> None:
-        """The origin is the revision of the event that started the run.
-
-        An older cluster does not store it, so `claimed_origin` from the job's header is used there.
-        """
+    def __init__(self, attempt: RunAttempt, begun: Sequence[Any]) -> None:
         self.attempt = attempt
         self.begun = Begun(*begun[: len(Begun._fields)])
-        self.has_details = len(begun) > Begun._fields.index("origin")  # since entry version 12
-        self.has_calls = len(begun) > Begun._fields.index("has_all_steps")  # since entry version 15
         self.entries: dict[str, ReplayEntry] = {}
         self.replay = JournalReplay([])
-        origin = self.begun.origin if self.has_details else claimed_origin
-        self.since = origin or attempt.job_id  # the revision after which waits see events
+        self.since = self.begun.origin or attempt.job_id  # waits see events after this revision
         self.cursors: dict[On, int] = {}  # the same for sources that a wait has consumed
         self.has_deadline = False
         self.retry_after_cleanup = True  # this and the next four: see cleanups.py
@@ -73,7 +60,7 @@ class Journal:
         self.unmarked_cleanups: list[ReplayEntry] = []
         self.needs_force = False  # an earlier attempt has stopped the run after its cleanup
         self.status: str | None = None  # as the function has last set it
-        self.tags = RunTags(attempt, is_supported=self.begun.has_cleanups)  # both since version 16
+        self.tags = RunTags(attempt)
         self.receipts: list[tuple[str, int]] = []  # these go out with the next write
         self.swallowed: list[tuple[int, int]] = []  # marks, with the entries that follow them
         self._published_status: str | None = None
@@ -135,10 +122,9 @@ class Journal:
         self._is_cancelling = bool(run["is_cancelling"])
         if calls:
             self._store_page(run)
-        still_waiting = run.get("waiting", ())  # a node of release 0.4 does not list them
         for name in waiting:
             entry = self.entries[name]
-            if entry.state == WAITING and entry.number not in still_waiting:
+            if entry.state == WAITING and entry.number not in run["waiting"]:
                 await self.reload(name)
         return self._is_cancelling
 
@@ -151,7 +137,7 @@ class Journal:
         timeout_ms = ceil(timeout_s * 1000)
         arguments = [attempt.queue, attempt.job_id, numbers, self._is_cancelling, timeout_ms]
         if not self._has_poll_failed:  # or the same news would arrive again and again
-            with suppress(TremulaError):  # nodes before release 0.7 do not have this request
+            with suppress(TremulaError):  # the caller then polls
                 if await attempt.runtime.request("workflow.watch", arguments):
                     return True
         await attempt.runtime.sleep(max(0, ends_at - attempt.runtime.now()))
@@ -165,23 +151,10 @@ class Journal:
         timers = sum(name.startswith(TIMER_PREFIX) for name in self.entries)
         return len(self.entries) - timers >= JOURNAL_ENTRIES_MAX
 
-    @property
-    def is_blank(self) -> bool:
-        """Whether the run has never recorded a call, also before its restarts. Hot path."""
-        restart = self.entries.get(RESTART_ENTRY)
-        if restart is None:
-            return not self.entries
-        return len(self.entries) == 1 and restart.number == self.begun.restarts
-
-    def require_details(self, feature: str) -> None:
-        """Postpone the run if the cluster cannot record a feature yet."""
-        if not self.has_details:
-            raise self.attempt.postpone(f"{feature} needs the upgrade to 0.5 to be confirmed")
-
     def receive(self, name: str) -> None:
         """Note that the function receives an entry's outcome now."""
         position = self.replay.receive(name)
-        if position is not None and self.has_details:
+        if position is not None:
             self.receipts.append((name, position))
 
     def take_receipts(self) -> list[tuple[str, int]]:
@@ -206,8 +179,6 @@ class Journal:
 
     @property
     def _needs_note(self) -> bool:
-        if not self.has_details:
-            return False
         has_news = self._warnings or self.swallowed or self._new_status()
         return bool(has_news) or len(self.receipts) > RECEIPTS_MAX
 

@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 
 import outcome
 
-from tremula.limits.events import OLDER_RESULT_BYTES_MAX
 from tremula.runtime.api.context import HookContext, Usage
 from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.calls import results
@@ -44,7 +43,6 @@ class LeasedRun(NamedTuple):
     name: str
     job_id: int
     begun: Sequence[Any] | None  # the result of `workflow.begin`, if the fetch has included it
-    claimed_origin: int | None  # see `Journal`
 
 
 async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) -> Any:
@@ -56,10 +54,9 @@ async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) 
     attempt.usage = usage
     try:
         begun = job.begun or await attempt.send("workflow.begin")
-        journal = Journal(attempt, begun, job.claimed_origin)
+        journal = Journal(attempt, begun)
         await journal.load()
         if definition.deadline_ms is not None and not journal.has_deadline:
-            journal.require_details("a deadline")
             # Record only the deadline, without receipts, warnings or a status.
             await attempt.send("workflow.note", [], [], None, definition.deadline_ms)
         return await _execute(definition, job, journal)
@@ -115,12 +112,6 @@ async def _complete(
     result, effects = results.split(returned, results.result_type(definition.function))
     if result is None:
         return effects or None
-    is_large = len(result.encode()) > OLDER_RESULT_BYTES_MAX
-    if is_large and not journal.begun.has_timers:  # both came with entry version 13
-        raise GiveUp(
-            f"the result cannot be stored: the limit is {OLDER_RESULT_BYTES_MAX} bytes until the"
-            " cluster's upgrade is confirmed"
-        )
     if effects:
         run = Run(execution, definition, job.name, job.context)
         await run.step("run.effects", lambda: effects, max_attempts=1)

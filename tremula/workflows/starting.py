@@ -164,7 +164,6 @@ def signal_workflow(
     """
     queue, _ = address_of(target)
     effect = signal_job(queue, unique_key_of(target, id), name, value)
-    # Nodes of older releases reject the further argument, even if it is false.
     return Effect(effect.name, (*effect.arguments, True)) if optional else effect
 
 

@@ -22,7 +22,7 @@ from tremula.effects import Effect
 from tremula.jobs.backoff import Backoff, Retries
 from tremula.jobs.definition import definition_of
 from tremula.jobs.options import parse_job_options
-from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
+from tremula.limits.events import ERROR_BYTES_MAX, LARGE_RESULT_BYTES
 from tremula.runtime.api import postponement
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.exceptions import GiveUp, Retry, Stopped, retry_delay_ms
@@ -257,8 +257,8 @@ class StepCall(JournaledCall):
             if error.code in read_sets.RETRIED:
                 await self._back_off(error.message())
                 return
-            is_large = len((result or "").encode()) > OLDER_RESULT_BYTES_MAX
-            if is_large and error.code in ("malformed", "limit_exceeded"):  # as by an older cluster
+            is_large = len((result or "").encode()) > LARGE_RESULT_BYTES
+            if is_large and error.code in ("malformed", "limit_exceeded"):
                 await self._record(error=f"GiveUp: the result cannot be stored: {error.message()}")
                 return
             await self._record(error=f"effects refused: {error.message()}", retry_ms=retry_ms)
@@ -281,7 +281,7 @@ class StepCall(JournaledCall):
         return self._declared.class_of(error)
 
     async def _record_declared(self, error: BaseException, kind: type[Exception]) -> None:
-        """Record a final failure, whose result is the exception. Older workers ignore that."""
+        """Record a final failure, whose result is the exception."""
         self.attempt.step_errors[self.name] = error
         try:
             stored = declared_errors.encode(error, kind)

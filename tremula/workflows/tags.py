@@ -15,11 +15,10 @@ from tremula.workflows.attempt import REFUSALS, RunAttempt
 class RunTags:
     """The tags of a run, as far as one attempt knows them."""
 
-    def __init__(self, attempt: RunAttempt, *, is_supported: bool) -> None:
+    def __init__(self, attempt: RunAttempt) -> None:
         self.stored: set[str] = set()  # a first attempt does not know those of the submission
         self.unsent: deque[Sequence[str]] = deque()  # by call
         self._attempt = attempt
-        self._is_supported = is_supported
 
     def add(self, tags: Sequence[str]) -> None:
         """Queue the tags of one call. Raises TypeError or ValueError for an invalid one."""
@@ -29,9 +28,7 @@ class RunTags:
             size_bytes = len(tag.encode())
             if not 0 < size_bytes <= NAME_BYTES_MAX:
                 raise ValueError(f"expected a tag of 1 to {NAME_BYTES_MAX} bytes, got {size_bytes}")
-        if not self._is_supported:
-            self._warn("the cluster's upgrade to 0.9 is not confirmed yet")
-        elif not self.stored.issuperset(tags):
+        if not self.stored.issuperset(tags):
             self.unsent.append(tags)
 
     async def send(self) -> None:

@@ -80,7 +80,7 @@ class Timers:
 
     def is_durable(self, timer: LoopTimer) -> bool:
         """Check whether a timer would wake the run."""
-        if not self._journal.begun.has_timers or timer not in self._names:
+        if timer not in self._names:
             return False
         is_polling = self._is_ticking and self._ticks >= TICKS_MAX
         is_full = len(self._recorded) >= JOURNAL_ENTRIES_MAX

@@ -35,8 +35,6 @@ class SleepCall(JournaledCall):
         self._until_ms = until_ms
 
     async def start(self) -> None:
-        if self._until_ms is not None:
-            self.journal.require_details("run.sleep_until")
         await self.record("workflow.wait", self.name, [], self._duration_ms, last=(self._until_ms,))
 
     async def result(self, entry: ReplayEntry) -> None:
@@ -66,7 +64,7 @@ class WaitCall(JournaledCall):
         """A deploy may have added or removed a source. A key alone may differ, since it is data."""
         recorded = {(on.kind, on.name) for on in sources_of(entry)}
         wanted = {(on.kind, on.name) for on in self.sources}
-        return recorded == wanted or not self.journal.has_details
+        return recorded == wanted
 
     async def start(self) -> None:
         entry = self.entry

@@ -113,7 +113,7 @@ export class Attempt {
     } catch (error) {
       // Without a status, the cluster has decided: the event is dead, or another worker has it.
       if (!(error instanceof TremulaError && error.fields.status)) throw error;
-      // A gateway, or a cluster of an older version, may have a lower limit.
+      // A gateway or a node may have a lower limit.
       if (verdict.result !== undefined && hasCode(error, "malformed", "limit_exceeded"))
         return this.#conclude(await this.#withoutResult(verdict, error));
       this.#warn("has an outcome that was refused", error);

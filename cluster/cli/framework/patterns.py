@@ -8,7 +8,6 @@ from cluster.cli.console.output import Output
 from cluster.cli.framework.own_grants import OBSERVE, has_grant
 from hooks.routing import is_published
 from tremula.client import Client
-from tremula.errors import UnknownRequest
 from tremula.events.catalogue import CATALOGUE, pattern_problem
 from tremula.events.topics import Pattern, did_you_mean, is_reserved
 
@@ -35,10 +34,7 @@ async def warn_if_unmatched(out: Output, client: Client, pattern: Pattern) -> No
     topics: list[str] = []
     more = True
     while more and len(topics) < TOPICS_CHECKED_MAX:
-        try:
-            page, more = await client.topics(topics[-1] if topics else "")
-        except UnknownRequest:
-            return  # an older node
+        page, more = await client.topics(topics[-1] if topics else "")
         if any(pattern.matches(topic) for topic, _ in page):
             return
         topics += [topic for topic, _ in page]
@@ -55,10 +51,7 @@ async def warn_if_unpublished(out: Output, client: Client, pattern: Pattern) -> 
         return
     if not await has_grant(client, OBSERVE):
         return
-    try:
-        published = (await client.hooks.settings())["publish_topics"]
-    except UnknownRequest:
-        return  # an older node, or one without handlers
+    published = (await client.hooks.settings())["publish_topics"]
     if not any(is_published(topic, published) for topic in topics):
         out.note(
             f'publish_topics hides every event that matches "{pattern.text}" from subscribers; it'

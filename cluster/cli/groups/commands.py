@@ -117,9 +117,8 @@ async def _list(
 ) -> None:
     """List consumer groups, including those of handlers, with their lag and dead letters."""
     async with cli.client() as client:
-        revision = int((await client.status())["revision"])
         found = await client.groups(after or "", limit, search=search)
-    rows = [summary(group, revision) for group in found]
+    rows = [summary(group) for group in found]
     cli.out.show_table(
         {"groups": rows},
         COLUMNS,
@@ -136,7 +135,7 @@ async def _describe(cli: Cli, name: GroupName) -> None:
     """Show a group's options, members, and partitions or leases."""
     async with cli.client() as client:
         group = await client.group(name).describe()
-    row = summary(group, group["revision"])
+    row = summary(group)
 
     def print_text() -> None:
         settings = {key: value for key, value in group["settings"].items() if key != "mode"}
@@ -250,17 +249,15 @@ def _position(name: str, floor: int) -> dict[str, Any]:
     return {"group": name, "revision": floor + 1, "floor": floor}
 
 
-def summary(group: dict[str, Any], revision: int) -> dict[str, Any]:
+def summary(group: dict[str, Any]) -> dict[str, Any]:
     """Summarize a group as one table row."""
-    floors = [partition["floor"] for partition in group["partitions"]]
     competing = group.get("competing") or {}
     return {
         "group": group["name"],
         "mode": group["mode"],
         "pattern": group["pattern"],
         "members": len(group["members"]),
-        # Older nodes do not report the lag, so count every event.
-        "lag": group.get("lag", max(0, revision - min(floors, default=revision))),
+        "lag": group["lag"],
         "in_hand": competing.get("in_flight"),
         "completed": group["completed"],
         "dead_letters": group["dead_held"],  # kept for compatibility

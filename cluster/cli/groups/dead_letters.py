@@ -83,8 +83,7 @@ async def _list(
     )
     if more:
         cli.out.note(f"showing the first {limit}; use --all to show the rest")
-    # Older nodes omit this field.
-    if superseded := [letter["revision"] for letter in letters if letter.get("superseded")]:
+    if superseded := [letter["revision"] for letter in letters if letter["superseded"]]:
         cli.out.note(f"superseded by newer changes of their keys: {_abbreviate(superseded)}")
     if not letters:
         cli.out.note(f'group "{group}" has no dead letters')
@@ -136,7 +135,7 @@ async def _show(
             cli.out.line(f"\n{event_line(event)}")
         print_attempts(cli.out, failures)
 
-    failures = letter.pop("failures", [])  # older nodes omit this field
+    failures = letter.pop("failures")
     shown = None if event is None else cloud_event(event, cluster_id)
     cli.out.show({**letter, "failures": failures, "event": shown}, print_text)
     if event is None:
@@ -330,7 +329,7 @@ async def _select_revisions(
         return [
             each["revision"]
             async for each in found
-            if (error or "") in each["error"] and (not superseded or each.get("superseded"))
+            if (error or "") in each["error"] and (not superseded or each["superseded"])
         ]
 
 

@@ -13,7 +13,7 @@ from cluster.cli.framework.session import Cli, Wide
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.api.events.event_store import EventFilter
-from tremula.errors import Forbidden, HistoryChanged, UnknownRequest
+from tremula.errors import Forbidden, HistoryChanged
 from tremula.events.topics import validate_pattern
 from tremula.values.timestamps import quote_with_cause
 
@@ -107,10 +107,7 @@ async def wait_for_replay(cli: Cli, client: Client, replay_id: int) -> dict[str,
     reported = 0
     began = trio.current_time()
     while True:
-        try:
-            replays = await client.request("replay.show", [replay_id])
-        except UnknownRequest:  # an older node
-            replays = await client.request("replay.list")
+        replays = await client.request("replay.show", [replay_id])
         found = next((replay for replay in replays if replay["id"] == replay_id), None)
         if found is None:
             raise Failure(f"replay {replay_id} is gone: its group was removed")
@@ -146,8 +143,8 @@ async def check_retained(
     requested = first if start.isdigit() else max(1, first - 1)
     try:
         kept = await client.request("events.kept", [requested, wanted])
-    except UnknownRequest, HistoryChanged, Forbidden:
-        return  # an older node, a revision that a restore skipped, or a token for some keys only
+    except HistoryChanged, Forbidden:
+        return  # a revision that a restore skipped, or a token for some keys only
     if kept <= requested:
         return
     gone = f"retention removed events of {wanted} before revision {kept}"

@@ -96,7 +96,7 @@ async def _test(
             total |= {"node": page["node"], "from": first, "to": page["to"]}
             last = page["to"]
             total["examined"] += page["examined"]
-            total["replayed"] += page.get("replayed", 0)  # older nodes omit this field
+            total["replayed"] += page["replayed"]
             counts.update(page["counts"])
             for found in ("matches", "errors", "runs"):
                 total[found] = [*total[found], *page[found]][:limit]

@@ -7,7 +7,6 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from cluster.cli.console.outcome import Failure
 from cluster.cli.console.times import show_time
 from cluster.cli.events.topics import LISTED_DEFAULT
 from cluster.cli.framework.names import HandlerName
@@ -92,8 +91,6 @@ async def _pages(
         page, more = await client.timers(handler, key=key, after=after)
         selected = [each for each in page if topic in (None, each.topic)]
         if stuck:
-            if any(each.state is None for each in selected):
-                raise Failure("this node does not support --stuck: upgrade it")
             selected = [each for each in selected if each.state in STUCK_TIMER_STATES]
         yield selected
         if not more:

@@ -91,21 +91,19 @@ async def _story(
     async with cli.client() as client:
         story = await client.hooks.story(key, before=before, limit=limit)
         for items, cursor in (("entries", "before"), ("jobs", "jobs_before")):
-            while story.get(cursor) is not None and len(story[items]) < limit:
+            while story[cursor] is not None and len(story[items]) < limit:
                 missing = limit - len(story[items])
                 older = await client.hooks.story(key, before=story[cursor], limit=missing)
-                story[items] += older.get(items, [])  # nodes of release 0.8 list no jobs
-                story[cursor] = older.get(cursor)
+                story[items] += older[items]
+                story[cursor] = older[cursor]
     cli.out.show(story, lambda: _show_story(cli, story, with_jobs=with_jobs))
-    if "jobs" not in story:
-        cli.out.note("this node is older than 0.9, and does not search runs and jobs")
-    elif story["jobs"] and not with_jobs:
+    if story["jobs"] and not with_jobs:
         cli.out.note(f"add --jobs for the runs and jobs, such as {_job_title(story['jobs'][0])}")
     elif story["jobs_before"] is not None:
         cli.out.note(f"for older runs and jobs, add --before {story['jobs_before']}")
     if story["before"] is not None:
         cli.out.note(f"for older events, add --before {story['before']}")
-    elif not story["entries"] and not story.get("jobs"):
+    elif not story["entries"] and not story["jobs"]:
         cli.out.note("the log has no events with this key that you may read")
 
 
@@ -171,7 +169,7 @@ def _handling_lines(handling: Row) -> Iterator[str]:
 def _timer_line(timer: Row, is_interactive: bool) -> str:
     due = f"{timer['topic']} at {show_time(timer['due_ms'])}"
     text = f"timer {timer['name']} of {timer['handler']}: {due}"
-    state = timer.get("state", "pending")  # older nodes omit it
+    state = timer["state"]
     if state in STUCK_TIMER_STATES:
         return f"stuck {text}: {STUCK_TIMER_STATES[state]}"
     return f"{state if is_interactive else 'pending'} {text}"  # scripts look for that word

@@ -367,7 +367,7 @@ def _print_secret(cli: Cli, created: dict[str, Any]) -> None:
 
 
 def _print_problem(cli: Cli, found: dict[str, Any]) -> None:
-    if warning := found.get("warning"):  # older nodes do not send it
+    if warning := found.get("warning"):
         cli.out.note(f"warning: requests to this URL will be blocked: {warning}", style="yellow")
     if found["problem"]:
         again = f"`cluster webhook enable {found['webhook']}` retries the verification"

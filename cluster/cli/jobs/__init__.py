@@ -300,13 +300,7 @@ async def cancel_jobs(
 
     async def cancel(part: list[int]) -> int:
         await leftovers.read(part)
-        try:
-            return await client.queue(queue).cancel(part, grace_ms=grace_ms, children=children)
-        except Rejected as error:
-            if children and error.code == "malformed" and (failure := failure_of(error)):
-                failure.hint = "--children needs a cluster whose upgrade to 0.9 is confirmed."
-                raise failure from None
-            raise
+        return await client.queue(queue).cancel(part, grace_ms=grace_ms, children=children)
 
     done = await _change_in_batches(cli, ids, cancel)
     leftovers.print_cancel(cli.out, done, children=children, is_forced=grace_ms == 0)

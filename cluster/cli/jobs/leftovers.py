@@ -8,7 +8,7 @@ import typer
 
 from cluster.cli.console.output import Output
 from tremula.client import Client
-from tremula.errors import Overloaded, Timeout, UnknownRequest
+from tremula.errors import Overloaded, Timeout
 from tremula.jobs.previews import TIMEOUT_MS, explain_cancel, explain_retry
 from tremula.limits.events import JOBS_CHANGED_MAX
 
@@ -50,7 +50,7 @@ class Leftovers:
 
     async def read(self, ids: Sequence[int]) -> None:
         """Add the state of some jobs. If a node cannot provide it, the command continues."""
-        with suppress(UnknownRequest, Overloaded, Timeout):
+        with suppress(Overloaded, Timeout):
             for first in range(0, len(ids), JOBS_CHANGED_MAX):
                 part = ids[first : first + JOBS_CHANGED_MAX]
                 found = await self._client.queue(self._queue).preview(part, timeout_ms=TIMEOUT_MS)

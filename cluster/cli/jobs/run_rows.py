@@ -69,7 +69,7 @@ def _state_of(entry: Fields) -> str:
         return "interrupted"
     if entry["state"] != FAILED:
         return str(entry["state"]).replace("_", " ")
-    call = entry.get("call")  # older nodes omit it
+    call = entry.get("call")
     if call and call["status"] == DECLINED:
         return DECLINED
     if call:

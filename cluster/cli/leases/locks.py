@@ -23,7 +23,7 @@ from cluster.cli.processes.kept_command import find_program
 from tremula.client import Client
 from tremula.client.api.locks import Contender, Lock
 from tremula.client.api.locks.held_lock import HeldLock
-from tremula.errors import LockLost, TremulaError, UnknownRequest
+from tremula.errors import LockLost, TremulaError
 from tremula.limits.keys import LOCK_DELAY_MS
 from tremula.values.lease_ids import format_lease_id
 
@@ -181,8 +181,6 @@ async def _wait_for_predecessor(client: Client, held: HeldLock) -> None:
     """Give the command of a holder whose lock was revoked the time to end."""
     try:
         delay_ms = await client.request("lock.delay", [held.key])
-    except UnknownRequest:  # a node of release 0.3
-        delay_ms = 0
     except TremulaError:
         delay_ms = LOCK_DELAY_MS
     await trio.sleep(delay_ms / 1000)

@@ -32,11 +32,10 @@ from cluster.features.support.diagnosis import (
     cluster_findings,
     find_lost_quorum,
     handler_findings,
-    handler_list_arguments,
     stall_findings,
     state_findings,
 )
-from tremula.errors import Forbidden, TremulaError, UnknownRequest
+from tremula.errors import Forbidden, TremulaError
 from tremula.net.identity import CertificateError
 
 SCAN_TIMEOUT_MS = 600_000  # a scan takes seconds per gigabyte, and nodes allow no more by default
@@ -155,15 +154,13 @@ async def check_handlers(cli: Cli) -> list[Finding]:
     try:
         async with cli.client() as client:
             settings = await client.hooks.settings()
-            rows = await client.request("hooks.list", handler_list_arguments(settings))
+            rows = await client.request("hooks.list", [True])  # `omit_quiet`
     except TremulaError as error:
         return [not_checked("handlers", error)]
     return list(handler_findings(rows, settings))
 
 
 def _scan(endpoint: str, response: Any) -> Finding:
-    if isinstance(response, UnknownRequest):
-        return Finding("scan", "warning", f"{endpoint}: this node does not support --deep")
     if isinstance(response, TremulaError):
         return Finding("scan", "problem", f"{endpoint}: {response.message()}")
     problems: list[str] = response["problems"]

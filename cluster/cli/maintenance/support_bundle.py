@@ -122,7 +122,7 @@ async def _query(cli: Cli, node: _Node) -> None:
             node.status = await client.status(timeout_ms=probe_ms)
             try:
                 node.report = await client.request("support.report")
-            except TremulaError as error:  # an older node, or a caller who may only observe
+            except TremulaError as error:  # a caller who may only observe
                 node.error = error
                 node.report = {
                     "findings": [*map(safe_finding, await client.request("doctor.node"))]

@@ -8,9 +8,8 @@ from cluster.cli.console.output import cells_of
 from cluster.cli.console.quantities import seconds_option
 from cluster.cli.framework.all_nodes import probe_all
 from cluster.cli.framework.session import BreakGlass, Cli, Yes
-from cluster.cli.members.joining import Joining, request_health
+from cluster.cli.members.joining import Joining
 from cluster.core.system.findings import PAUSED
-from tremula.errors import Malformed
 from tremula.net.address import parse_address
 
 VOTERS_SAFE = 3  # fewer voters cannot survive a failure
@@ -50,7 +49,7 @@ async def _status(cli: Cli) -> None:
                 cli.out.note(node["unreachable"], style="red")
             elif node["problem"]:
                 cli.out.note(f"{node['node']}: {node['problem']}", style="yellow")
-            elif problem := (node.get("gateway") or {}).get("problem"):  # older nodes have none
+            elif problem := (node.get("gateway") or {}).get("problem"):
                 cli.out.note(f"{node['node']}: no gateway, {problem}", style="yellow")
             elif problem := (node.get("etcd") or {}).get("problem"):
                 cli.out.note(f"{node['node']}: no etcd port, {problem}", style="yellow")
@@ -79,7 +78,7 @@ async def _list(cli: Cli) -> None:
     async with cli.client() as client:
         rows = await client.members()
         status = await client.status()
-    clients = status.get("client_addresses", {})  # older nodes omit this field
+    clients = status["client_addresses"]
     members = [
         {
             "name": member.name,
@@ -176,7 +175,7 @@ async def _ok_to_stop(
     that respond, have caught up and are not shutting down count toward the quorum.
     """
     async with cli.client() as client:
-        health = await request_health(client, names)
+        health = await client.request("member.health", [names])
 
     def print_text() -> None:
         columns = ("name", "role", "state", "lag_entries")
@@ -211,10 +210,7 @@ async def _remove(
         typer.confirm(f"{then}. Remove {name}?", abort=True)
     async with cli.client() as client:
         seen = [row.name for row in rows]
-        try:
-            result = await client.request("member.remove", [name, seen])
-        except Malformed:  # older nodes do not accept the expected member list
-            result = await client.request("member.remove", [name])
+        result = await client.request("member.remove", [name, seen])
     _print_result(cli, "member.remove", result, f"{name} is no longer a member")
 
 

@@ -13,7 +13,7 @@ import trio
 from cluster.cli.console.outcome import Exit, Failure, failure_of
 from cluster.cli.console.output import Output
 from tremula.client import Client
-from tremula.errors import Rejected, TremulaError, UnknownRequest
+from tremula.errors import TremulaError
 from tremula.events.event import MembershipData
 
 POLL_INTERVAL_S: Final = 0.1
@@ -64,23 +64,13 @@ class Joining:
     async def _try_step(self) -> _Wait | None:
         """Take a step, and turn an error that may pass, such as an election, into a wait."""
         try:
-            return await self._step(await self._health())
+            return await self._step(await self.client.request("member.health"))
         except TremulaError as error:
             failure = failure_of(error)
             is_outage = failure is not None and failure.code != Exit.DEFINITE_ERROR
             if error.code in _TEMPORARY or (is_outage and self._has_waited):
                 return _Wait(error.message(), is_progress=error.code == "member_lags")
             raise
-
-    async def _health(self) -> dict[str, Any]:
-        try:
-            return await request_health(self.client)
-        except OlderRelease:
-            if self.replaces:
-                raise
-        # Such a leader reports no progress, but it refuses to promote a learner too early.
-        rows = [{**each._asdict(), "state": "healthy"} for each in await self.client.members()]
-        return {"members": rows, "waiting": []}
 
     async def _step(self, health: dict[str, Any]) -> _Wait | None:
         """Take the next step. Return what to wait for, or None once the node is a voter."""
@@ -148,21 +138,3 @@ class Joining:
         if not self.out.as_json:
             self.out.line(sentence)
         return _Wait(sentence, is_progress=True)
-
-
-class OlderRelease(Failure):
-    """The node or its leader does not know `member.health`."""
-
-
-async def request_health(client: Client, stopping: list[str] | None = None) -> dict[str, Any]:
-    """Send `member.health`. Raises OlderRelease."""
-    try:
-        return dict(await client.request("member.health", [stopping]))
-    except (UnknownRequest, Rejected) as error:
-        if isinstance(error, Rejected) and error.code != "unknown_operation":
-            raise
-        raise OlderRelease(
-            "this node or the leader runs an older release",
-            hint="Use an upgraded node, and make it the leader: cluster leader transfer NAME",
-            error_code=error.code,
-        ) from None

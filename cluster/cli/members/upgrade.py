@@ -5,7 +5,6 @@ import sys
 import typer
 
 from cluster.cli.framework.session import Cli, Yes
-from cluster.cli.members.joining import request_health
 
 
 async def _status(cli: Cli) -> None:
@@ -14,7 +13,7 @@ async def _status(cli: Cli) -> None:
     A node can be rolled back to any release that supports the version in use.
     """
     async with cli.client() as client:
-        health = await request_health(client)
+        health = await client.request("member.health")
     version = health["entry_version"]
     fields = ("name", "entry_version_max", "held_entry_version")
     members = [{field: each[field] for field in fields} for each in health["members"]]
@@ -53,7 +52,6 @@ async def _confirm(
     if cli.out.is_interactive and sys.stdin.isatty() and not yes:
         typer.confirm("No node can be rolled back afterwards. Confirm the upgrade?", abort=True)
     async with cli.client() as client:
-        await request_health(client)  # explains an older release
         version = await client.request("upgrade.confirm")
     cli.out.print_result(f"entry version {version} is in use", {"entry_version": version})
 

@@ -246,7 +246,7 @@ async def _zone_data(cli: Cli) -> dict[str, str]:
     """Return the time zone data version of each node that responds."""
     responses = await request_all(cli, "status")
     reached = [response for response in responses if not isinstance(response, TremulaError)]
-    return {node["node"]: node["time_zone_data"] for node in reached if "time_zone_data" in node}
+    return {node["node"]: node["time_zone_data"] for node in reached}
 
 
 def _format_zone_data(by_node: dict[str, str]) -> str | None:

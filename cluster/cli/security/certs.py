@@ -27,7 +27,7 @@ from cluster.core.security.certs import (
     read_info,
     record_path,
 )
-from tremula.errors import TremulaError, UnknownRequest
+from tremula.errors import TremulaError
 from tremula.net.address import parse_address
 from tremula.net.identity import HolderKind
 
@@ -312,8 +312,6 @@ async def _query_members(cli: Cli) -> list[dict[str, Any]]:
                     response = await client.request("certificate.status")
                 if response["node"] == name:
                     found[name] = response
-        except UnknownRequest:
-            found[name]["problem"] = "it cannot reload certificates: upgrade it"
         except TremulaError as error:
             found[name]["problem"] = error.message()
     return [found[name] for name in sorted(members)]

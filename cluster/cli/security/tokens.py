@@ -14,9 +14,8 @@ from cluster.cli.console.quantities import duration_option, parse_size
 from cluster.cli.framework.paging import After, Limit, Search, note_next_page
 from cluster.cli.framework.session import Cli, Wide
 from cluster.core.machine.access.grants import parse
-from tremula.client import Client
 from tremula.client.api.admin.tokens import NEVER
-from tremula.errors import Malformed, UnknownRequest
+from tremula.errors import Malformed
 from tremula.values.units import format_size, parse_duration
 
 COLUMNS = ("name", "state", "expires", "may", "kind", "creator", "created", "quota", "used")
@@ -121,7 +120,7 @@ async def _list(
     """List tokens and registered certificates with their permissions."""
     async with cli.client() as client:
         found = await client.tokens.list(after=after, limit=limit, search=search)
-        must_warn = cli.tls is not None and await _are_certificates_admins(client)
+        must_warn = cli.tls is not None and (await client.tokens.certificate_role())["is_admin"]
     cli.out.show_table({"tokens": found}, COLUMNS, map(_row, found), wide=wide)
     if not found and not (search or after):
         cli.out.note("no tokens; create one with `cluster token create`")
@@ -132,13 +131,6 @@ async def _list(
             style="yellow",
         )
     note_next_page(cli.out, found, "name", limit)
-
-
-async def _are_certificates_admins(client: Client) -> bool:
-    try:
-        return bool((await client.tokens.certificate_role())["is_admin"])
-    except UnknownRequest:
-        return True  # always, on a node of an older release
 
 
 async def _show(cli: Cli, name: NameArgument) -> None:
@@ -280,7 +272,7 @@ def _format_size(size: int | None) -> str | None:
 
 
 def _format_quota(found: dict[str, Any]) -> str:
-    if not found.get("quota_bytes"):  # older nodes omit it
+    if not found.get("quota_bytes"):
         return NO_QUOTA
     quota, used = format_size(found["quota_bytes"]), format_size(found["used_bytes"])
     return f"{quota} per day, {used} used, resets {_format_minute(found['quota_reset_ms'])}"

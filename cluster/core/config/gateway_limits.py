@@ -35,7 +35,7 @@ class GatewayLimits:
         " `connections_max`, `tickets_max` or `caller_streams_max`.",
     )
     # A quarter of the connections that a node accepts.
-    tickets_max: int = limit(256, "Tickets in use with nodes before 0.9; also see `viewers_max`.")
+    tickets_max: int = limit(256, "Different tickets in use; for streams, see `viewers_max`.")
     # Guessing is slowed down; a valid token is not affected.
     refusals_per_s_max: int = limit(10, "Invalid tokens per second from one IP address.")
     # Apache allows 8 KiB for each line, nginx 32 KiB in total.

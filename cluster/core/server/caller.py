@@ -23,7 +23,6 @@ from cluster.core.server.faults import ContainFault
 from cluster.core.server.key_rows import without_leases
 from cluster.core.server.series import RequestSeries
 from tremula.errors import Overloaded, Rejected, Timeout, TremulaError
-from tremula.jobs.validation import upgrade_advice
 from tremula.net.dialer import Session
 from tremula.protocol import ERROR, OK, RESULTS, EncodedList
 from tremula.requests import REQUESTS, Kind
@@ -149,7 +148,7 @@ class Caller:
         status = OK
         if isinstance(result, (Rejection, TremulaError)):
             status = ERROR
-            error = _error_of(result) if isinstance(result, Rejection) else result
+            error = Rejected.of(result) if isinstance(result, Rejection) else result
             self._callers.counters.add_limit_hit(error, name)
             result = without_foreign_hint(error, self.authorizer.admitted.grants).to_wire()
         responses = self.responses
@@ -414,8 +413,3 @@ class Callers:
             now = trio.current_time()
             self._next_deadline = min((each.expire(now) for each in self.connected), default=inf)
             self.flush()
-
-
-def _error_of(rejection: Rejection) -> TremulaError:
-    advice = upgrade_advice(rejection.detail)
-    return Rejected.of(rejection._replace(detail=advice) if advice else rejection)

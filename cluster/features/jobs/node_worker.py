@@ -20,8 +20,6 @@ from cluster.core.node.replica import Replica
 from cluster.core.server import consumption
 from cluster.core.server.fetching import Fetches
 from hooks.ports import Unavailable
-from pubsub.group_state import job_definitions
-from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.dispatcher import Resumable
 from tremula.errors import Rejected, Timeout, TremulaError
@@ -79,8 +77,6 @@ class LocalRequests(Requesting):
             )
         if name == "job.schedule_problems":
             return {}  # Apply has logged them on this node.
-        if name == "job.define" and self._replica.machine.entry_version < job_definitions.SINCE:
-            raise Rejected("unknown_operation", "the upgrade is not confirmed")
         try:
             if name == "session.open":
                 return await self._client.open_session()
@@ -113,10 +109,6 @@ class LocalRequests(Requesting):
             done(response)
 
         self.nursery.start_soon(send)
-
-    def traces_outcomes(self) -> bool:
-        """Return whether the cluster accepts a trace context with the outcome of a job."""
-        return self._replica.machine.entry_version >= TRACED_SINCE
 
     async def _fetch(self, args: list[Any], identity: tuple[int, int]) -> object:
         fetches, principal = self._fetches, self._client.principal

@@ -9,8 +9,7 @@ last request. A *ticket* is a short-lived token for event streams, which may app
 
 A *viewer* is a stream with a ticket. The first one's client is *shared* with all others: it has
 no rights, and each subscription on it names its own ticket. It can reconnect only while that first
-ticket is valid, and only to a node of release 0.9 or later. Otherwise it is *abandoned*, and its
-viewers lease another. With an older node, each ticket gets a client like a token.
+ticket is valid. After that it is *abandoned*, and its viewers lease another.
 """
 
 import asyncio
@@ -130,8 +129,7 @@ class _SharedClientMonitor:
         self._abandon = abandon
 
     def link_up(self, link: Link) -> None:
-        if not shares_tickets(link):
-            self._abandon()
+        """Do nothing: the ticket is still valid."""
 
     def take_end(self, error: list[Any] | None) -> None:
         """Handle that no node accepts the client's ticket any more."""
@@ -341,8 +339,7 @@ class Callers:
         caller = GatewayCaller(key, token, client)
         try:
             await client.request("ping", timeout_ms=VERIFY_TIMEOUT_MS)
-            is_shared = is_viewer and shares_tickets(caller.dispatcher.link)
-            if not is_shared:
+            if not is_viewer:
                 await self._wait_for_capacity(is_ticket=caller.is_ticket)
         except Unauthorized as error:
             self._close(client)
@@ -356,7 +353,7 @@ class Callers:
             raise
         if renewals != self._renewals:  # it may have the old list of nodes: `admit` opens another
             self._close(client)
-        elif is_shared:
+        elif is_viewer:
             self._share(token, client)
         else:
             self._callers[key] = caller
@@ -459,11 +456,6 @@ def ticket_of(request: HTTPConnection) -> str | None:
 
 def is_ticket(token: str) -> bool:
     return token.startswith(TICKET_PREFIX)
-
-
-def shares_tickets(link: Link | None) -> bool:
-    """Return whether the node checks the ticket of each subscription on a viewer's connection."""
-    return link is not None and bool(link.node_info.get("shares_tickets"))
 
 
 def _checked(token: str) -> str:

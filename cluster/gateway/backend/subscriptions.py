@@ -10,9 +10,8 @@ import asyncio
 from random import uniform
 from typing import Any, Final, NamedTuple
 
-from cluster.gateway.backend.callers import Callers, GatewayCaller, shares_tickets
+from cluster.gateway.backend.callers import Callers, GatewayCaller
 from tremula.client.api.events.subscription import Subscription, is_request
-from tremula.client.connection.link import Link
 from tremula.errors import (
     HistoryChanged,
     Overloaded,
@@ -80,7 +79,6 @@ class GatewaySubscription(Subscription):
         self.after = after
         self.changed = Wakeup()
         self.is_confirmed = False  # by a node. From then on, it has a `position`.
-        self.is_start_checked = after is None  # nodes before release 0.9 confirm any position
         super().__init__(
             caller.dispatcher,
             selection.pattern,
@@ -123,12 +121,10 @@ class GatewaySubscription(Subscription):
         if isinstance(ended, HistoryChanged) and ended.first_revision <= after:
             self._ended = BeyondLog(ended.first_revision, ended.restored_revision)
 
-    def _arguments(self, link: Link, credits: int) -> list[Any]:
-        args = super()._arguments(link, credits)
+    def _arguments(self, credits: int) -> list[Any]:
+        args = super()._arguments(credits)
         if self.after is not None and not self.is_confirmed:
-            self.is_start_checked = bool(link.node_info.get("checks_starts"))
-            if self.is_start_checked:
-                args[1] = ["after", self.after]
+            args[1] = ["after", self.after]  # the node checks this position
         return args
 
     def _notify(self) -> None:
@@ -147,7 +143,6 @@ class ViewerSubscription(GatewaySubscription):
         ticket: str,
         callers: Callers,
     ) -> None:
-        self._caller = caller
         self._ticket = ticket
         self._callers = callers
         self._move: asyncio.Task[None] | None = None  # holds the lease of the client it moved to
@@ -167,15 +162,10 @@ class ViewerSubscription(GatewaySubscription):
         if self._move is not None:
             self._move.cancel()
 
-    def link_up(self, link: Link) -> None:
-        """Subscribe, unless an older node would use the rights of another viewer's ticket."""
-        if shares_tickets(link) or not self._caller.is_shared:
-            super().link_up(link)
-
     def take_end(self, error: list[Any] | None) -> None:
         """Handle the end of this stream without disturbing the others."""
         problem = None if error is None else from_wire(error)
-        if self._link is None and self._caller.is_shared:
+        if self._link is None:
             return  # the connection was refused, for another ticket; `client_closed` follows
         if isinstance(problem, Overloaded) and problem.queue == TICKET_STREAMS:
             self._link = None
@@ -185,7 +175,7 @@ class ViewerSubscription(GatewaySubscription):
 
     def client_closed(self) -> None:
         """Continue on another client."""
-        if not self._caller.is_shared or self.error is not None:
+        if self.error is not None:
             super().client_closed()
             return
         self._link = None
@@ -197,8 +187,8 @@ class ViewerSubscription(GatewaySubscription):
     async def _use_another_client(self) -> None:
         while True:
             try:
-                async with self._callers.caller(self._ticket, is_viewer=True) as self._caller:
-                    self._dispatcher = self._caller.dispatcher
+                async with self._callers.caller(self._ticket, is_viewer=True) as caller:
+                    self._dispatcher = caller.dispatcher
                     self._dispatcher.subscribe(self)
                     await asyncio.Future()  # until it is cancelled
             except Unauthorized as error:
@@ -207,10 +197,8 @@ class ViewerSubscription(GatewaySubscription):
             except TremulaError:
                 await asyncio.sleep(uniform(*MOVE_BACKOFF_S))
 
-    def _arguments(self, link: Link, credits: int) -> list[Any]:
-        args = super()._arguments(link, credits)
-        if not shares_tickets(link):
-            return args
+    def _arguments(self, credits: int) -> list[Any]:
+        args = super()._arguments(credits)
         omitted = REQUESTS["subscribe"].argument_names.index("ticket") - len(args)
         return [*args, *[None] * omitted, self._ticket]
 

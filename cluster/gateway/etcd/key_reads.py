@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 from cluster.gateway.backend.trio_guest import SameThreadClient
-from tremula.errors import Forbidden, TremulaError, UnknownRequest
+from tremula.errors import Forbidden, TremulaError
 from tremula.limits.keys import ETCD_GET_KEYS_MAX
 
 type Found = tuple[int, int, list[Any] | None]
@@ -42,9 +42,8 @@ class KeyReads:
 
 def _distribute(batch: _Batch, response: Any) -> None:
     """Resolve each read of a batch from the response, which is `(revision, term, rows)`."""
-    # One of the keys is forbidden, or the node runs 0.5. Without rows, each read is sent
-    # separately.
-    if isinstance(response, Forbidden | UnknownRequest):
+    # One of the keys is forbidden. Without rows, each read is sent separately.
+    if isinstance(response, Forbidden):
         response = 0, 0, []
     is_error = isinstance(response, TremulaError)
     for position, (_, result) in enumerate(batch):

@@ -2,9 +2,7 @@
 
 The cluster stores the mutation's result, from which the route builds the same response again.
 
-`respond_once` replaces the call's client with one that adds the key, and runs the route. A cluster
-that is not fully upgraded refuses such a request. A route that publishes is then run again without
-the key, because its message id also prevents duplicates. Other routes fail.
+`respond_once` replaces the call's client with one that adds the key, and runs the route.
 """
 
 import re
@@ -20,23 +18,21 @@ from cluster.gateway.protocol.problems import problem
 from cluster.gateway.requests.route_call import RouteCall
 from cluster.gateway.routes.table import Route
 from tremula.client.connection.call import RESULT_FORGOTTEN
-from tremula.errors import Malformed, RetryRefused, UnknownRequest
+from tremula.errors import Malformed, RetryRefused
 from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
-from tremula.protocol import IDEMPOTENT, encode
+from tremula.protocol import encode
 
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 _ESCAPE: Final = re.compile(r"\\(.)")
-_WITH_MESSAGE_ID: Final = ("publish", "emit")
-"""Routes that publish a raw body also send the key as a message id, which older clusters know."""
 
 
 async def respond_once(
     route: Route, call: RouteCall, given: str, handle: Callable[[], Awaitable[Response]]
 ) -> Response:
     """Handle a request whose header has the value `given`."""
-    key, plain_client = _parse(given), call.client
+    key = _parse(given)
     context = await call.decode(_context, route, call)
-    call.client, call.has_idempotency_key = plain_client._with_key(key, context), True
+    call.client, call.has_idempotency_key = call.client._with_key(key, context), True
     try:
         return await handle()
     except RetryRefused as error:
@@ -44,16 +40,6 @@ async def respond_once(
             raise
         detail = "the request was applied earlier, but its response is no longer stored"
         return problem(HTTPStatus.GONE, detail, code=error.reason, outcome="unknown")
-    except UnknownRequest as error:
-        if error.name != IDEMPOTENT:
-            raise
-    if route.request.name not in _WITH_MESSAGE_ID or route.body is not bytes:
-        raise Malformed(
-            "this route supports Idempotency-Key once all members of the cluster are upgraded; "
-            "finish the upgrade, or remove the header"
-        )
-    call.client, call.has_idempotency_key = plain_client, False
-    return await handle()
 
 
 def _parse(given: str) -> str:

@@ -57,8 +57,6 @@ def arguments_of(
     values = [_argument(each, fields, texts) for each in row.arguments]
     if row.ends_with_level:
         return [*values, texts.get("level", fields.get("level", LINEARIZABLE))]
-    if name == "ticket.create" and "key" in fields:
-        return values  # an older node refuses two more arguments, but would ignore the key alone
     while values and values[-1] is None:
         values.pop()
     return values

@@ -11,7 +11,7 @@ from cluster.core.api.validation import fields_of
 from cluster.gateway.requests.arguments import arguments_of, parse_text, scalar_type
 from cluster.gateway.requests.route_call import RouteCall, json_response
 from tremula.client.api.jobs.following import create_ticket
-from tremula.errors import Overloaded, Timeout, UnknownRequest
+from tremula.errors import Overloaded, Timeout
 from tremula.jobs.previews import TIMEOUT_MS, explain_cancel, explain_retry
 from tremula.requests.types.jobs import JobFilter
 
@@ -50,9 +50,7 @@ async def ticket(call: RouteCall) -> Response:
 
 async def cancel(call: RouteCall) -> Response:
     """`POST /queues/QUEUE/cancel`: `{"ids": [5, 8]}`."""
-    if not call.fields.get("children"):
-        call.fields.pop("children", None)  # a cluster before entry version 16 would refuse it
-    explain = partial(explain_cancel, children="children" in call.fields)
+    explain = partial(explain_cancel, children=bool(call.fields.get("children")))
     return await _change(call, "job.cancel", "cancelled", explain)
 
 
@@ -68,8 +66,8 @@ async def _change(
     """Change jobs, and return their number with the fields that say what is left."""
     arguments = await call.decode(arguments_of, name, call.fields, call.path)
     fields = {}
-    # A node of 0.8 or a busy one must not prevent the change.
-    with suppress(UnknownRequest, Overloaded, Timeout):
+    # A busy node must not prevent the change.
+    with suppress(Overloaded, Timeout):
         preview = await call.client.request("job.preview", arguments[:2], timeout_ms=TIMEOUT_MS)
         fields = explain(preview)
     count = await call.send_request(name, *arguments)

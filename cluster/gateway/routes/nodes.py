@@ -15,7 +15,6 @@ from cluster.features.support.diagnosis import (
     cluster_findings,
     find_lost_quorum,
     handler_findings,
-    handler_list_arguments,
 )
 from cluster.gateway.backend.nodes import NodeRequest, NodeResults, Nodes
 from cluster.gateway.requests.route_call import RouteCall, json_response
@@ -112,7 +111,7 @@ def _row(endpoint: Endpoint, status: Any) -> dict[str, Any]:
 async def _handlers(call: RouteCall) -> list[Finding]:
     try:
         settings = await call.send_request("hooks.settings")
-        rows = await call.send_request("hooks.list", *handler_list_arguments(settings))
+        rows = await call.send_request("hooks.list", True)  # `omit_quiet`
         return list(handler_findings(rows, settings))
     except TremulaError as error:
         return [not_checked("handlers", error)]

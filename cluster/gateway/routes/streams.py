@@ -25,8 +25,7 @@ from cluster.gateway.protocol.bodies import dumps, event_of, parsed_bytes, plain
 from cluster.gateway.requests.arguments import number
 from cluster.gateway.requests.route_call import RouteCall, decode_body
 from tremula.client.api.results import Event
-from tremula.errors import Compacted, Forbidden, Malformed, TremulaError, field_names
-from tremula.protocol import LOCAL
+from tremula.errors import Compacted, Malformed, TremulaError, field_names
 
 Message = tuple[str, int | None, bytes]
 """The kind, the reader's position after it, and the content as JSON.
@@ -123,13 +122,12 @@ class _EventStream(Response):
         with suppress(TimeoutError):
             async with asyncio.timeout(VERIFY_TIMEOUT_MS / 1000):
                 await wait_confirmed(events, self._call.service)
+        if events.is_confirmed:
+            return
         try:
-            if events.is_confirmed:
-                if not events.is_start_checked:
-                    await self._released_check()
-            elif events.error is not None:
+            if events.error is not None:
                 raise events.error
-            elif self._after is None and self._start_ms is None:
+            if self._after is None and self._start_ms is None:
                 self._start_ms = requested_ms
                 events.start_at_time(requested_ms)
         except Compacted as error:
@@ -137,16 +135,6 @@ class _EventStream(Response):
             # the next reconnect gets 410, which closes it.
             if not self._is_resumed or isinstance(error, BeyondLog):
                 raise
-
-    async def _released_check(self) -> None:
-        """Raise Compacted, which a node before release 0.9 reports only after its confirmation."""
-        first, check = (self._after or 0) + 1, self._call.caller.check
-        try:
-            kept_from = await check("events.kept", first, self._selection.pattern, LOCAL)
-        except Forbidden:  # it may read only some keys; the stream itself reports a compaction
-            return
-        if kept_from is not None and kept_from != first:
-            raise Compacted(kept_from)
 
     async def _send_messages(self, events: GatewaySubscription, send: Send) -> None:
         encode = self._sse if self._is_sse else _ndjson

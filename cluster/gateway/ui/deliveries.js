@@ -42,9 +42,8 @@ export function nextRetry(delivery, { enabled }) {
   return delivery.next_retry_ms > Date.now() ? ago(delivery.next_retry_ms) : "due";
 }
 
-/** The failed attempts since the last success. Older nodes report only the last attempt. */
-export function failureCount({ failures, last }) {
-  if (failures === undefined) return !last || hasSucceeded(last) ? "0" : `${last.attempt}+`;
+/** The failed attempts since the last success. */
+export function failureCount({ failures }) {
   return `${failures}${failures < FAILURES_COUNTED_MAX ? "" : "+"}`;
 }
 

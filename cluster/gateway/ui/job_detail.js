@@ -32,7 +32,7 @@ export async function fetchJob(view, options) {
     get(path`/queues/${queue}/jobs/${id}`, {}, options),
     get(path`/queues/${queue}/runs/${id}`, {}, options),
   ]);
-  const screen = (job.is_run ?? run.entries.length > 0) ? "runs" : "jobs"; // 0.8 has no is_run
+  const screen = job.is_run ? "runs" : "jobs";
   if (screen === view.name) return { job, run };
   if (parameters === view.parameters && !view.signal.aborted)
     location.replace(screenUrl(screen, { queue, job: id }));

@@ -46,7 +46,7 @@ export class RunOutput {
       };
       this.#unsubscribe = follow(TOPIC, this.#after, listener, String(id));
     } catch (problem) {
-      // After a refusal, as by a cluster whose upgrade is held, the page only polls.
+      // After a refusal, the page only polls.
       if (problem.status === undefined) throw problem;
       if (problem.status === 0 || problem.status >= 502) again();
     }

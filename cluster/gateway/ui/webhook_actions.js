@@ -6,7 +6,6 @@ import { exchange, hasSucceeded } from "./deliveries.js";
 import { isGranted, readNeeds, scopes } from "./identity.js";
 import { command, count, localDateTime, parseDuration } from "./text.js";
 
-const BAD_REQUEST = 400;
 const DAY_MS = 86_400_000;
 const CREDENTIALS = ["token", "basic_auth"];
 
@@ -131,12 +130,7 @@ async function save(webhook, definition) {
     ...Object.entries(current).filter((header) => !isChanged(header)),
     ...Object.entries(entered).filter(isChanged),
   ]);
-  const body = { definition: { ...definition, headers } };
-  if (Object.keys(current).every((name) => Object.hasOwn(headers, name))) return put(body);
-  return put({ ...body, options: { replace: ["headers"] } }).catch((problem) => {
-    if (problem.status !== BAD_REQUEST) throw problem;
-    return put(body); // release 0.3 refuses the option, and always replaces them
-  });
+  return put({ definition: { ...definition, headers }, options: { replace: ["headers"] } });
 }
 
 /** Convert changed texts to command options, without the credentials themselves. */

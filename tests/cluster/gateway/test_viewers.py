@@ -20,7 +20,6 @@ from tests.cluster.gateway.http_client import Api
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import TIMEOUT_S, gateway_process
 from tests.harness.ports import free_port_numbers
-from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
 from tests.upgrades.releases import restart
@@ -28,7 +27,6 @@ from tremula.client import ClientOptions
 from tremula.client.blocking import Client, open_client
 from tremula.effects import publish
 
-HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": "15"}
 LIMITS = (
     "viewers_max=12",
     "connections_max=8",
@@ -284,43 +282,23 @@ async def test_streams_open_during_an_outage(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_viewers_move_between_connections_and_releases(tmp_path: Path) -> None:
-    """A node of 0.8 never serves one viewer with another's ticket, and makes no keyed ticket."""
-    released = previous_release(tmp_path / "release", 15)
+async def test_viewers_move_to_another_connection(tmp_path: Path) -> None:
+    """The shared client cannot reconnect after the ticket that has opened it is revoked."""
     cluster = RealCluster(tmp_path / "cluster", ["a"])
-    cluster.nodes["a"].environment = released
 
     def run(site: Site) -> None:
-        def check_keys_are_refused(name: str) -> None:
-            token = site.admin.tokens.create(name, ["topics.read:room"])["token"]
-            for field in ("key", "key_prefix"):
-                body = {"pattern": "room", field: "42"}
-                assert (
-                    site.api("POST", "/tickets", body, Authorization=f"Bearer {token}").status
-                    == 400
-                )
-
-        check_keys_are_refused("released")
-        with site.view(site.ticket("early"), "pattern=room&key=42") as early:
+        with (
+            site.view(site.ticket("opener")) as opener,
+            site.view(site.ticket("guest"), "pattern=room&key=42") as guest,
+        ):
+            site.admin.tokens.revoke("opener")
+            assert [*opener] == ["unauthorized"]
+            trio.from_thread.run(restart, cluster, "a", {})
             site.admin.publish("room", b"", key="421")
             revision = site.admin.publish("room", b"", key="42")
-            assert next(early) == revision
-            trio.from_thread.run(restart, cluster, "a", HOLD)
-            check_keys_are_refused("held")
-            for number, environment in enumerate((HOLD, released)):
-                with (
-                    site.view(site.ticket(f"opener-{number}")) as opener,
-                    site.view(site.ticket(f"guest-{number}")) as guest,
-                ):
-                    if environment is HOLD:  # so the shared client cannot reconnect
-                        site.admin.tokens.revoke(f"opener-{number}")
-                        assert [*opener] == ["unauthorized"]
-                    trio.from_thread.run(restart, cluster, "a", environment)
-                    revision = site.admin.publish("room", b"", key="42")
-                    assert (next(guest), next(early)) == (revision, revision)
-                    if environment is released:
-                        site.admin.tokens.revoke(f"guest-{number}")
-                        assert [*guest] == ["unauthorized"]
+            assert next(guest) == revision
+            site.admin.tokens.revoke("guest")
+            assert [*guest] == ["unauthorized"]
 
     def run_with_gateway() -> None:
         with site_at(str(cluster.endpoint("a")), cluster.nodes["a"].data_dir) as site:

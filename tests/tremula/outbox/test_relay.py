@@ -24,7 +24,6 @@ from tests.harness.outbox import (
     only_servers,
     only_sqlite,
     refused,
-    running_cluster,
     status,
     transaction,
 )
@@ -35,10 +34,8 @@ from tremula import (
     Client,
     LockLost,
     QuotaExceeded,
-    Rejected,
     Vetoed,
     effects,
-    open_client,
     outbox,
     publish,
     put,
@@ -395,35 +392,6 @@ def test_rows_wait_for_an_unavailable_veto_rule(
     client.request(*effects.emit(f"ask.{topic}", "stop"))
     responder.join()
     assert contents(client, f"{topic}.*") == ["unrelated", "valid", "after b", "ignored", "after a"]
-
-
-@only_sqlite
-@pytest.mark.slow
-def test_new_effects_wait_for_the_end_of_an_upgrade(url: str, tmp_path: Path) -> None:
-    """Effects of the old format pass them, and an invalid row is still set aside."""
-    hold = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": "10"}
-    with transaction(url) as connection:
-        outbox.publish_later(connection, "a", "later", delay="1ms")
-        outbox.submit(connection, "mail", "send", priority=5)
-        outbox.submit(connection, "timed", "send", expires="1h")
-        outbox.submit(connection, "mail", "send")
-        outbox.start_workflow(connection, "orders/order", id="1")
-        outbox.signal_workflow(connection, "orders/order", "1", "paid")
-        insert(connection, "tremula_outbox (effect)", ['{"delete": {"key": 1}}'])
-    with (
-        running_cluster(tmp_path, ["a"], environment=hold) as cluster,
-        open_client(endpoint := str(cluster.endpoint("a"))) as client,
-        outbox.Relay(client, url) as relay,
-    ):
-        until_sync(lambda: relay.delivered == 2 and status(url)[::2] == (4, 1))
-        with pytest.raises(Rejected, match="cluster upgrade confirm"):
-            client.submit("mail", "send", rate="1/s")
-        result = CliRunner().invoke(
-            app, ["upgrade", "confirm", "--yes"], env={"TREMULA_ENDPOINTS": endpoint}
-        )
-        assert result.exit_code == 0, result.output
-        until_sync(lambda: status(url) == (0, 0, 1))
-    assert relay.delivered == 6
 
 
 @only_sqlite

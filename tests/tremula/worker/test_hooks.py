@@ -12,7 +12,6 @@ import trio
 
 from tests.harness.cli_node import running_node
 from tests.harness.ports import free_port_numbers
-from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import TIMEOUT_S, until, until_sync
 from tests.harness.worker_processes import HOOKS_READY, SHORT_LEASE, SUPERVISED, WorkerProcess
@@ -128,22 +127,6 @@ def test_refused_hooks_do_not_stop_the_jobs(tmp_path: Path, team: Team) -> None:
             assert client.submit("mail", "send").wait(timeout=LONG) == "sent"
             until_sync(lambda: readiness(port) == "ok")
             assert worker.stop() == 0
-
-
-@pytest.mark.full
-async def test_an_old_cluster_does_not_stop_the_jobs(tmp_path: Path, team: Team) -> None:
-    """The worker says so, and runs its hooks after the upgrade."""
-    team.write(1, more=JOB)
-    release = previous_release(tmp_path / "release", 12)
-    async with RealCluster(tmp_path, "a", environment=release) as cluster:
-        worker = team.start(str(cluster.endpoint("a")))
-        async with cluster.client() as client:
-            assert await (await client.submit("mail", "send")).wait(timeout=LONG) == "sent"
-        await until(lambda: "upgrade" in worker.log)
-        await cluster.stop("a")
-        cluster.nodes["a"].environment = {}
-        await cluster.start("a")
-        await until(lambda: HOOKS_READY in worker.log)
 
 
 @pytest.mark.full

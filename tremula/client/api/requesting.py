@@ -17,7 +17,7 @@ from tremula.client.connection.dispatcher import Dispatcher
 from tremula.client.connection.drivers import Driver
 from tremula.client.connection.environment import ConnectionSettings
 from tremula.client.connection.renewer import Renewer
-from tremula.errors import Malformed, Timeout, TremulaError
+from tremula.errors import Timeout, TremulaError
 from tremula.lazy_imports import trio
 from tremula.limits.events import READ_ROWS_MAX
 from tremula.protocol import raises_malformed as raises_malformed
@@ -121,11 +121,6 @@ class Requesting(ABC):
     ) -> Any:
         """Send any request of docs/reference/protocol.md."""
 
-    def traces_outcomes(self) -> bool:
-        """Return whether `group.settle` accepts the traceparent of an attempt."""
-        link = self.dispatcher.link
-        return link is not None and bool(link.node_info.get("traces_outcomes"))
-
     def request_nowait(self, name: str, args: list[Any], done: Done) -> None:
         """Start a request, and call `done(result or TremulaError)` exactly once."""
         self.dispatcher.start(name, args, done)
@@ -173,15 +168,7 @@ async def join_pages(
     while not limit or len(found) < limit:
         size = min(limit - len(found), READ_ROWS_MAX) if limit else READ_ROWS_MAX
         given = {**filters, "after": after or "", "limit": size}
-        try:
-            page = await request(name, _page_arguments(row, given, len(row.argument_names)))
-        except Malformed as error:  # an older node, which takes no arguments after the level
-            if any(value for key, value in filters.items() if key != "level"):
-                hint = "a search or an owner requires nodes of this release"
-                raise Malformed(f"{error.detail}; {hint}") from None
-            released = row.level_position + 1 if row.has_level else 0
-            page = await request(name, _page_arguments(row, given, released))
-            page = [each for each in page if each[row.paged_by] > (after or "")]
+        page = await request(name, _page_arguments(row, given))
         found += page
         if not page or (len(page) != size and not row.ends_pages_early):
             break
@@ -189,8 +176,8 @@ async def join_pages(
     return found[: limit or None]
 
 
-def _page_arguments(row: Request, given: dict[str, object], count: int) -> list[Any]:
-    values = [given.get(name) for name in row.argument_names[:count]]
+def _page_arguments(row: Request, given: dict[str, object]) -> list[Any]:
+    values = [given.get(name) for name in row.argument_names]
     while values and values[-1] is None:
         values.pop()
     return values

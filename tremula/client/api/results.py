@@ -96,7 +96,7 @@ class Timer(_TimerFields):
 
     state: str | None = None
     """`pending`, `fired` or `suspended`, or if it cannot run, `dead_letter`, `no_function` or
-    `missed`. It is not an item of the tuple, and is None from a node before 0.8."""
+    `missed`. It is not an item of the tuple."""
 
 
 class TimerPage(NamedTuple):

@@ -123,7 +123,6 @@ class Link:
         self._next_id = 1
         self._unsent: list[bytes] = []
         self._series: UnsentSeries | None = None  # is sent after `_unsent`
-        self.watches_prefixes = bool(node_info.get("watches_prefixes"))
         # requests that the node accepts in a series
         self._in_series = frozenset(node_info.get("series") or ())
         self.corked = False  # a received chunk is being processed, so sends wait

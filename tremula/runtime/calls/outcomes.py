@@ -145,7 +145,7 @@ def outcome_from_wire(wire: Any, output: str = "") -> Outcome | None:
         case ["succeeded", effects, None | str() | bytes() as result, exchange, took_us, *more]:
             if took_us is None or (type(took_us) is int and 0 <= took_us < _TOOK_US_MAX):
                 effects = tuple(map(_effect_from_wire, effects))
-                used_client, flags, *_ = (*more, 0, 0)  # older releases send fewer
+                used_client, flags, *_ = (*more, 0, 0)  # other people's workers may omit them
                 usage = used_client is True, flags & _KEY_FLAGS
                 return Succeeded(effects, output, result, exchange, took_us, *usage)
         case ["failed", kind, dict(sent), *_]:

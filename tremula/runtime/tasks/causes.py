@@ -21,7 +21,7 @@ from tremula.values.hazards import CURRENT_CONTEXT
 VARIABLE: Final = "TREMULA_HOOK_CAUSE"
 """The environment variable that passes a cause to a command."""
 SOURCE_VARIABLE: Final = "TREMULA_HOOK_SOURCE"
-"""Its source has another one, because released clients ignore a cause with more fields."""
+"""The one that passes its source."""
 KEY_READS: Final = frozenset(("get", "range", "count"))
 
 
@@ -149,6 +149,6 @@ class CausedTrace(list[Any]):
             cause = Cause(cause.cluster_id, None, None, cause.hops)
         defaults = [cause.correlation_id, cause.causation_id, cause.hops, None]
         items = [other if own is None else own for own, other in zip_longest(self, defaults)]
-        if cause.source is not None and greeting.get("accepts_source"):
+        if cause.source is not None:
             items[len(defaults) :] = [None, cause.source]  # it follows the namespace
         return items

@@ -37,7 +37,7 @@ export function overview(view) {
       addSample(samples.lag, now, totals.lag);
       addSample(samples.jobs, now, totals.jobs_waiting);
     }
-    addSample(samples.failures, now, countFailures(health.nodes, totals).value);
+    addSample(samples.failures, now, countFailures(health.nodes, totals));
     sampleNodes(health.nodes, now);
     draw(now);
   };
@@ -140,7 +140,7 @@ function tiles({ nodes }, totals, dead, now) {
       { title: "Queue depth", unit: "jobs", points: samples.jobs, url: "#/jobs" },
       {
         title: "Failures",
-        unit: countFailures(nodes, totals).unit,
+        unit: "in 1 min",
         points: samples.failures,
         url: links[0]?.url ?? retriesUrl,
         isBad: true,
@@ -177,14 +177,10 @@ function tile({ title, unit, points, url, isBad, links = [] }, now) {
   );
 }
 
-/** Add up the failures of the nodes and the cluster. Release 0.3 reports only running totals. */
+/** Add up the recent failures of the nodes and the cluster. */
 function countFailures(nodes, totals) {
   const sources = [...nodes.filter((node) => !node.unreachable), ...(totals ? [totals] : [])];
-  const isRecent = sources.every((item) => "recent_failures" in item);
-  const counts = sources.map((item) =>
-    isRecent ? item.recent_failures : (item.failed_attempts ?? item.failures ?? 0),
-  );
-  return { value: counts.reduce((a, b) => a + b, 0), unit: isRecent ? "in 1 min" : "so far" };
+  return sources.reduce((sum, item) => sum + item.recent_failures, 0);
 }
 
 /** The number of entries that a reachable node has not applied yet. */

@@ -69,8 +69,7 @@ function jobLink(job) {
   return h("a", { href: screenUrl("jobs", { queue, job: id }) }, `${name} ${id}`);
 }
 
-/** A node of release 0.8 lists no jobs. */
-function jobCard(view, { jobs = [], jobs_before: before }) {
+function jobCard(view, { jobs, jobs_before: before }) {
   if (!jobs.length) return null;
   const matched = (job) => job.matched.map((each) => MATCHED[each] ?? each.replace("_", " "));
   return card(

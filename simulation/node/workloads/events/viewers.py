@@ -18,7 +18,6 @@ from simulation.node.workloads.clients import Actor, ClientsWorkload, LoopingCli
 from simulation.violation import Violation
 from tremula.client import TrioClient
 from tremula.client.api.events.subscription import Subscription
-from tremula.client.connection.link import Link
 from tremula.effects import publish
 from tremula.errors import Compacted, TremulaError, Unauthorized
 from tremula.events.event import Event
@@ -147,5 +146,5 @@ class _TicketSubscription(Subscription):
         self._ticket = ticket
         super().__init__(shared.dispatcher, TOPIC, view.after + 1, credits, key=view.key)
 
-    def _arguments(self, link: Link, credits: int) -> list[Any]:
-        return [*super()._arguments(link, credits), self._ticket]
+    def _arguments(self, credits: int) -> list[Any]:
+        return [*super()._arguments(credits), self._ticket]

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Final, TypeVar
 
 import trio
 
-from simulation.node.hook_worker import HookWorker, OldHookWorker
+from simulation.node.hook_worker import HookWorker, PlainHookWorker
 from simulation.node.hosts import client_host
 from simulation.node.workloads import Workload
 from simulation.node.workloads.faulty_clients import FAULT_TTLS, FaultyHost
@@ -41,7 +41,7 @@ class WorkerHost(FaultyHost[W]):
         """Start one process after another, until the run ends."""
         host, random = client_host(self.number), self.random
         for pid in count(1):
-            kind = OldHookWorker if random.random() < 0.25 else HookWorker
+            kind = PlainHookWorker if random.random() < 0.25 else HookWorker
             worker = kind(
                 self.HOOKS, self.handle, name=f"{host}-{pid}", ignores_stop=random.random() < 0.5
             )

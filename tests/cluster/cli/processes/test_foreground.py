@@ -17,9 +17,7 @@ import trio
 from cluster.cli.processes.kept_command import KeptCommand
 from tests.harness.cli_node import run
 from tests.harness.ports import free_ports
-from tests.harness.previous_release import previous_release
 from tests.harness.process_state import is_alive
-from tests.harness.processes import RealCluster
 from tests.harness.waiting import TIMEOUT_S, until_sync
 from tremula.client.blocking import open_client
 from tremula.errors import LockLost
@@ -179,16 +177,6 @@ def test_only_a_revoked_lock_delays_the_next_command(endpoint: str) -> None:
         with suppress(LockLost), client.lock("prompt") as held:
             client.leases.revoke(held.lease)
             assert client.request("lock.delay", [held.key]) > 0
-
-
-@pytest.mark.slow
-async def test_a_lock_works_with_a_node_of_release_0_3(tmp_path: Path) -> None:
-    """That node does not know `lock.delay`."""
-    old = previous_release(tmp_path / "release", 10)
-    async with RealCluster(tmp_path, "a", environment=old) as cluster:
-        words, environment = [*CLUSTER, *LOCK, "echo", "ran"], cluster.cli_environment()
-        ran = await trio.run_process(words, env=environment, capture_stdout=True)
-    assert ran.stdout == b"ran\n"
 
 
 @pytest.mark.slow

@@ -12,7 +12,6 @@ from cluster.core.server import caller as server_caller
 from cluster.features.webhooks import node_plugin
 from tests.cluster.core.access.tenants import SECRET, Tenants, two_tenants
 from tremula.client.api import requesting
-from tremula.errors import Malformed
 from tremula.requests import REQUESTS
 
 LISTS = [row for row in REQUESTS.values() if row.paged_by]
@@ -64,17 +63,3 @@ async def test_lists_and_metrics_stay_complete(
     assert 'tremula_webhook_disabled{group="(others)",webhook="(others)"} 0.0' in metrics
     assert 'tremula_group_dead_letters{group="hook.ep_vault--a"} 1.0' in metrics
     assert metrics.count("tremula_group_members{") == 3
-
-
-async def test_the_client_pages_for_a_node_that_cannot() -> None:
-    """The previous release takes only a level, and returns all webhooks. It cannot search."""
-
-    async def released(name: str, args: list[Any]) -> list[dict[str, Any]]:
-        if len(args) > 1:
-            raise Malformed("too many arguments")
-        return [{"webhook": each} for each in "abc"]
-
-    assert await requesting.join_pages(released, "webhook.list") == await released("", [])
-    assert await requesting.join_pages(released, "webhook.list", "a", 1) == [{"webhook": "b"}]
-    with pytest.raises(Malformed):
-        await requesting.join_pages(released, "webhook.list", search="a")

@@ -272,12 +272,9 @@ def test_the_window_and_the_space_are_configurable(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_keys_hold_across_an_upgrade_gateways_and_failures(tmp_path: Path) -> None:
-    """At entry version 10 a publish is deduplicated as before, and other routes refuse the key."""
-    cluster = RealCluster(tmp_path)
-    for node in cluster.nodes.values():
-        node.environment = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": "10"}
-    async with cluster:
+async def test_keys_hold_across_gateways_and_failures(tmp_path: Path) -> None:
+    """Duplicates get the first response, also after all nodes were killed."""
+    async with RealCluster(tmp_path) as cluster:
         endpoints = [str(cluster.endpoint(label)) for label in cluster.nodes]
         with ExitStack() as stack:
             apis = [Api(port) for port in free_port_numbers(2)]
@@ -297,11 +294,6 @@ async def test_keys_hold_across_an_upgrade_gateways_and_failures(tmp_path: Path)
             topics = "/topics/now", "/topics/later?delay_ms=600000", "/requests/ask"
             published = [await in_thread(post_all, path, b"1") for path in topics]
             assert [status for status, _ in published] == [201, 202, 202]
-            status, problem = await in_thread(post_all, "/queues/pay/jobs", JOB)
-            assert (status, "upgrade" in problem["detail"]) == (400, True)
-
-            async with cluster.client() as client:
-                await client.request("upgrade.confirm")
             for path in topics:
                 assert (await in_thread(post_all, path, b"2"))[0] == 422
             assert [await in_thread(post_all, path, b"1") for path in topics] == published

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from pubsub.group_reads import dead_letters
-from simulation.node.hook_worker import HookWorker, OldHookWorker
+from simulation.node.hook_worker import HookWorker, PlainHookWorker
 from tests.hooks.execution.handovers.workplace import Workplace
 from tests.hooks.workers.teams import Teams, simulated
 from tremula import effects
@@ -95,7 +95,7 @@ def test_each_event_commits_once_and_in_order(seed: int) -> None:
     async def scenario(teams: Teams) -> None:
         place = Crossing(teams, seed)
         random, cluster, admin = place.random, teams.cluster, teams.admin
-        await place.add(HookWorker if place.hook["overlap"] else OldHookWorker)
+        await place.add(HookWorker if place.hook["overlap"] else PlainHookWorker)
         sent = set()
         for kinds in zip(*(random.sample(KINDS, len(KINDS)) for _ in KEYS), strict=True):
             while len(place.live) < 3:

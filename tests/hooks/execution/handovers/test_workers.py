@@ -9,7 +9,7 @@ from hooks.execution.membership.resumption import Resumption
 from hooks.replicated.worker_identities import identity_of
 from pubsub.group_reads import assignments_version
 from pubsub.group_state.handovers import replaces
-from simulation.node.hook_worker import HookWorker, OldHookWorker
+from simulation.node.hook_worker import HookWorker, PlainHookWorker
 from tests.hooks.execution.handovers.workplace import Workplace, state
 from tests.hooks.workers.teams import Teams, simulated
 from tremula.client.api.hook_worker.attachment import REPORT_WAIT_S
@@ -39,7 +39,7 @@ async def test_a_deploy_holds_no_other_key(teams: Teams) -> None:
 async def test_a_killed_worker_holds_only_its_running_keys(teams: Teams) -> None:
     """Those wait for its lease, because a closed connection does not prove that it has stopped."""
     place = Workplace(teams)
-    first = await place.start(kind=OldHookWorker)
+    first = await place.start(kind=PlainHookWorker)
     long = await place.begin(2)
     await place.start()
     place.kill(first)

@@ -38,7 +38,7 @@ NOT_OFFERED = {
     "request_nowait", "dispatcher", "nursery", "random", "consumers",
     "cancelling", "delivery", "end_nowait", "is_settled", "started_at", "timeout_ms",
     "complete_nowait", "until", "rest", "take", "open_another", "renewer", "open_leases",
-    "traces_outcomes", "start_span", "verdict_name", "settings", "concurrency", "cluster_id",
+    "start_span", "verdict_name", "settings", "concurrency", "cluster_id",
     "is_connected", "isolates_suspects", "resize", "take_nowait", "is_suspect", "report_nowait",
     "settle_nowait", "flush", "output", "define", "watch_taken",
 }  # fmt: skip

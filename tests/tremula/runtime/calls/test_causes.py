@@ -10,7 +10,6 @@ import pytest
 
 import tremula
 from pubsub.lookup import EventLookup
-from tests.harness.cli_node import running_node
 from tests.harness.waiting import until_sync
 from tests.tremula.runtime.calls import long_chain_hooks
 from tremula.events import sources
@@ -111,11 +110,3 @@ def test_finite_chains_reach_their_end(in_worker: bool) -> None:
         cluster._stop_processes()
         found = stored_sources(cluster, [each.revision for each in writes.values()])
         assert dict(zip(writes, found, strict=True)) == expected
-
-
-def test_doctor_reports_a_hop_limit_that_is_held_back(tmp_path: Path) -> None:
-    """The hook still runs, with the default limit."""
-    settings = '[hooks]\nmodules = ["tests.tremula.runtime.calls.long_chain_hooks"]\n'
-    settings += "[cluster]\nhold_entry_version = 13\n"
-    with running_node(tmp_path, settings) as address, tremula.open_client(address) as client:
-        until_sync(lambda: "max_hops needs" in str(client.request("doctor.node", [])))

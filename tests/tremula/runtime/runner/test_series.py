@@ -7,7 +7,6 @@ from typing import NamedTuple
 import pytest
 
 from tests.harness.cli_node import running_node
-from tests.harness.previous_release import previous_release
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula import Client, open_client, publish
 
@@ -161,18 +160,3 @@ def check_traceparents(quick: Quick, tmp_path: Path) -> None:
 def test_each_attempt_has_the_traceparent_of_its_own_event(quick: Quick, tmp_path: Path) -> None:
     """The node sends none with a series."""
     check_traceparents(quick, tmp_path)
-
-
-def test_a_released_worker_still_gets_each_traceparent(tmp_path: Path) -> None:
-    """It does not read them from the events."""
-    (tmp_path / "team.py").write_text(HOOKS)
-    release = previous_release(tmp_path / "release", 13)
-    with (
-        running_node(tmp_path) as address,
-        WorkerProcess(address, tmp_path, *SUPERVISED, "team", **release) as worker,
-        open_client(address) as client,
-    ):
-        worker.wait_for(HOOKS_READY)
-        quick = Quick(client, "team-sync")
-        quick.states(quick.send(*[("warm", "nothing")] * WARM_UP)[-1:])
-        check_traceparents(quick, tmp_path)

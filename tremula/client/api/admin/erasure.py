@@ -44,7 +44,7 @@ class Erasures:
         while is_advancing(erasure := await self.get(erasure_id, **wait)):
             try:
                 await self._requesting.request("erasure.watch", [erasure_id], **wait)
-            except TremulaError:  # nodes before release 0.7 do not have this request
+            except TremulaError:  # the next `get` reports a lasting problem
                 await self._requesting.driver.sleep(POLL_INTERVAL_S)
         return erasure
 

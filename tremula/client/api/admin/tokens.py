@@ -45,8 +45,14 @@ class Tokens:
         certificate of that name gets exactly these permissions instead. `quota_bytes` limits how
         much it may write per day.
         """
-        args = [name, [*grants], [*roles], _lifetime_ms(expires), is_certificate]
-        args += [quota_bytes] if quota_bytes else []  # older nodes accept no such argument
+        args = [
+            name,
+            [*grants],
+            [*roles],
+            _lifetime_ms(expires),
+            is_certificate,
+            quota_bytes or None,
+        ]
         return dict(await self._requesting.request("token.create", args, **wait))
 
     async def list(
@@ -127,9 +133,7 @@ class Tokens:
         With `key` or `key_prefix`, each stream must select that key, or a key with that prefix.
         `expires` is a duration of at most "1h"; the default is ten minutes.
         """
-        args: list[Any] = [pattern, in_ms("expires", expires, None)]
-        if key is not None or key_prefix is not None:
-            args += [key, key_prefix]  # an older node refuses two more arguments, but ignores one
+        args = [pattern, in_ms("expires", expires, None), key, key_prefix]
         return dict(await self._requesting.request("ticket.create", args, **wait))
 
     async def certificate_role(self, **wait: Unpack[TimeoutOptions]) -> Details:

@@ -53,7 +53,7 @@ class Vetoes:
             "keys": keys, "topics": topics, "queues": queues, "operations": operations,
             "reason": reason, "mode": mode, "on_failure": on_failure, "priority": priority,
             "version": version, "timeout_ms": in_ms("rule_timeout", rule_timeout, rule_timeout_ms),
-            "covers_handlers": covers_handlers or None,  # older nodes do not know it
+            "covers_handlers": covers_handlers,
         }  # fmt: skip
         rule = {key: value for key, value in table.items() if value is not None}
         return bool(await self._requesting.request("veto.set", [rule], **wait))

@@ -13,7 +13,6 @@ from typing import Any, Unpack
 
 from tremula.client.api.events.subscription import Start
 from tremula.client.api.requesting import Requesting, TimeoutOptions, in_ms, join_pages
-from tremula.errors import Malformed
 from tremula.values.units import Duration, format_timedeltas
 
 Details = dict[str, Any]
@@ -92,24 +91,11 @@ class Webhooks:
 
         `owner` can be given only to a webhook that has none.
         """
-        from tremula.client.api.admin.webhook_changes import (  # short commands do not need it
-            TABLES,
-            merge_tables,
-        )
-
         named = {"url": url, "pattern": events, "owner": owner}
         changes = format_timedeltas(dict(settings or {}))
         changes |= {key: text for key, text in named.items() if text}
-        options = {"verify": verify}
-        if any(changes.get(key) for key in TABLES):
-            whole = [replace] if isinstance(replace, str) else [*replace]
-            try:
-                args = [webhook, changes, {**options, "replace": whole}]
-                return dict(await self._requesting.request("webhook.update", args, **wait))
-            except Malformed:  # Older nodes refuse the option, and always replace tables.
-                known = await self.info(webhook, **wait)
-                changes = merge_tables(known["definition"], changes, whole)
-        args = [webhook, changes, options]
+        whole = [replace] if isinstance(replace, str) else [*replace]
+        args = [webhook, changes, {"verify": verify, "replace": whole}]
         return dict(await self._requesting.request("webhook.update", args, **wait))
 
     async def delete(self, webhook: str, **wait: Unpack[TimeoutOptions]) -> None:

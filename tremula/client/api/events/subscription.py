@@ -129,8 +129,7 @@ class Subscription:
                 continue
             self.position = item.revision
             self._use_credit()
-            is_match = item.key is None or item.key.startswith(self._key_prefix or "")
-            if is_match and self._key in (None, item.key) and self._event_filter(item):
+            if self._event_filter(item):
                 return item
         return None
 
@@ -153,16 +152,16 @@ class Subscription:
         self._next_number = 1
         granted = max(0, self._credits - waiting)
         self._credits_used = self._credits - waiting - granted
-        self._id = link.open_sink(self, self._arguments(link, granted))
+        self._id = link.open_sink(self, self._arguments(granted))
 
-    def _arguments(self, link: Link, credits: int) -> list[Any]:
-        """Return the arguments of `subscribe`. `next_nowait` filters what an older node cannot."""
+    def _arguments(self, credits: int) -> list[Any]:
+        """Return the arguments of `subscribe`."""
         args: list[Any] = [self._pattern, self._start, credits]
         if self._key_prefix is not None:
-            args.append(self._key_prefix if link.watches_prefixes else True)
-        elif self._queue is not None and link.node_info.get("watches_queues"):
+            args.append(self._key_prefix)
+        elif self._queue is not None:
             args += [None, self._queue]
-        elif self._key is not None and link.node_info.get("selects_keys"):
+        elif self._key is not None:
             args += [None, None, self._key]
         return args
 

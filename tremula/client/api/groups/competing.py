@@ -42,7 +42,6 @@ from tremula.errors import (
     Fenced,
     Forbidden,
     LimitExceeded,
-    Malformed,
     QuotaExceeded,
     Rejected,
     TremulaError,
@@ -104,8 +103,6 @@ class CompetingIntake:
         self._session_losses = 0  # how often the session was lost
         self._draining = False
         # Nodes of old releases refuse the last arguments of a fetch, and `group.ack`.
-        self._fetch_flags = [True, True]  # `packed` and `tells_unreadable`
-        self._sends_acks = True
         self._client_id = 0
         self._seq = 0
         self._has_capacity = trio.Event()
@@ -285,7 +282,7 @@ class CompetingIntake:
         while True:
             arguments = [
                 self._host.group, self._host.member, events_max, FETCH_BYTES_MAX, wait_ms, True,
-                *self._fetch_flags,
+                True, True,  # `packed` and `tells_unreadable`
             ]  # fmt: skip
             try:
                 return await self._requesting.request(
@@ -298,9 +295,7 @@ class CompetingIntake:
                 if error.code in RETRY_WINDOW_REASONS:
                     self._client_id = 0
                     return None
-                if isinstance(error, Malformed) and self._fetch_flags:
-                    self._fetch_flags.pop()
-                elif is_permanent(error):
+                if is_permanent(error):
                     return error
                 wait_ms = 0  # Collect whatever it leased now.
             await trio.sleep(BACKOFF_S)
@@ -314,10 +309,7 @@ class CompetingIntake:
         waited_ms: int,
         lease_ms: int | None = None,
     ) -> None:
-        """Accept leased events. The lease started no earlier than the node proposed it.
-
-        Nodes of the first release omit `lease_ms`, so the initial duration is assumed.
-        """
+        """Accept leased events. The lease started no earlier than the node proposed it."""
         if not items:
             return
         if lease_ms is not None:  # a repeated response may have no lease time left
@@ -353,11 +345,9 @@ class CompetingIntake:
         The response to a repeated fetch may predate the new session, and another member may have
         the events. Those still leased are redelivered at once; the cluster rejects the others.
         """
-        # A node that is too old for packed events may not know "later" either.
-        verdict: list[Any] = ["later", 0] if self._fetch_flags else ["nack", [0, None]]
         removed = [item[1] for item in items if isinstance(item[1], int)]
         for revision in (*_retained_revisions(items), *removed):
-            self._queue_settlement([revision, token, *verdict])
+            self._queue_settlement([revision, token, "later", 0])
 
     async def _extend_leases(self) -> None:
         while True:
@@ -382,7 +372,7 @@ class CompetingIntake:
     async def _settle(self) -> None:
         sent_at = trio.current_time()
         self._settling = True
-        if self._sends_acks and (acks := self._leased.take_acks()):
+        if acks := self._leased.take_acks():
             await self._send_acks(acks, sent_at)
         else:
             self._in_flight = self._leased.take_batch()
@@ -396,8 +386,7 @@ class CompetingIntake:
         """Send plain acks. No caller awaits them, and a refused one is delivered again."""
         arguments = [self._host.group, self._host.member, acks]
         response, is_certain = await self._host.submit("group.ack", arguments)
-        if isinstance(response, TremulaError):
-            self._sends_acks = False
+        if isinstance(response, TremulaError):  # `_send` deals with each kind of refusal
             await self._send(as_verdicts(acks), sent_at, is_certain=is_certain)
         else:
             self.problem = None
@@ -411,7 +400,7 @@ class CompetingIntake:
         for item, verdict, _ in batch:
             if verdict is None:
                 continue
-            if verdict.traceparent and self._requesting.traces_outcomes():
+            if verdict.traceparent:
                 effects.append([item[0], verdict.operations or [], verdict.traceparent])
             elif verdict.operations is not None:
                 effects.append([item[0], verdict.operations])

@@ -358,10 +358,9 @@ class Consumer:
             self._checks_name = False
             # The last argument is `if_absent`, which refuses a name that is in use.
             response, is_certain = await self.submit("group.join", [*arguments, None, True])
-            if not isinstance(response, TremulaError):
+            if not isinstance(response, TremulaError) or response.code != "already_joined":
                 return response
-            # Any other error may come from a cluster that does not know `if_absent` yet.
-            if response.code == "already_joined" and is_certain:
+            if is_certain:
                 self._warnings.report_shared_name(self.member)
         response, _ = await self.submit("group.join", arguments)
         return response
@@ -424,7 +423,7 @@ class Consumer:
             members = [each.member for each in sessions]
             gone = await self._requesting.request("group.renew", [members], timeout_ms=self._ttl_ms)
         except TremulaError as error:
-            for each in sessions if is_permanent(error) else ():  # an old node, or a lost grant
+            for each in sessions if is_permanent(error) else ():  # one of them has lost its grant
                 each._may_share = False
                 each._set_keepalive(now)
             return not is_permanent(error)

@@ -9,7 +9,7 @@ from typing import Final
 from tremula.client.api.groups.delivery import Delivery
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.connector import log
-from tremula.errors import TremulaError, UnknownRequest
+from tremula.errors import TremulaError
 from tremula.lazy_imports import trio
 from tremula.protocol import LOCAL
 
@@ -69,14 +69,9 @@ class ConsumerWarnings:
 
     async def check_losses(self) -> None:
         """Read the group's count of lost events from the node that delivers the others."""
-        request, arguments = self._requesting.request, [self._group, LOCAL]
         # The consumer's own requests report any error.
         with trio.move_on_after(CHECK_TIMEOUT_S), suppress(TremulaError):
-            try:
-                total = await request("group.lost", arguments)
-            except UnknownRequest:  # a node of 0.5 or older
-                total = (await request("group.describe", arguments)).get("lost", 0)
-            self.record_losses(total)
+            self.record_losses(await self._requesting.request("group.lost", [self._group, LOCAL]))
 
     def record_losses(self, total: int) -> None:
         """Take the number of events that the group has lost since it was created."""

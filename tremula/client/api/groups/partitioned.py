@@ -272,9 +272,8 @@ class PartitionedIntake:
         granted = max(0, self._prefetch - held)
         # negative if more than the prefetch is in flight
         self._credits_used = self._prefetch - held - granted
-        arguments = [self._host.group, self._host.member, granted]
-        if link.node_info.get("packs_events"):
-            arguments.append(True)
+        is_packed = True
+        arguments = [self._host.group, self._host.member, granted, is_packed]
         self._id = link.open_sink(self, arguments, "group.consume")
 
     def link_lost(self) -> None:

@@ -24,7 +24,6 @@ from tremula.errors import (
     Malformed,
     NoLeader,
     Unauthorized,
-    UnknownRequest,
 )
 from tremula.groups.worker_session import HookRefusal
 from tremula.runtime.calls.logs import log
@@ -36,7 +35,6 @@ LEADERLESS_RETRY_S: Final = 0.5
 WATCH_INTERVAL_S: Final = 0.1
 REPORT_WAIT_S: Final = 2.0  # for a node that commits the last outcomes of a drain; see `_deadline`
 _REFUSING_ERRORS: Final = (Forbidden, LimitExceeded, Malformed, Unauthorized)
-TOO_OLD: Final = "the cluster cannot run hooks in workers: upgrade all of its nodes"
 
 
 class HookAttachment:
@@ -73,7 +71,6 @@ class HookAttachment:
         self._declarations = [each for each in hooks.values() if isinstance(each, dict)]
         self._session: HookSession | None = None
         self._has_deployed = False  # the cluster has accepted a hook at some time
-        self._is_cluster_too_old = False
         self._is_draining = False
         self._stop_at = inf
         self._report_by = inf
@@ -133,11 +130,7 @@ class HookAttachment:
             nursery.cancel_scope.cancel()
         error = session.error
         names = [each["name"] for each in self._declarations]
-        if isinstance(error, UnknownRequest):
-            if not self._is_cluster_too_old:
-                log.error("this worker does not run the hooks %s: %s", ", ".join(names), TOO_OLD)
-            self._is_cluster_too_old = True
-        elif isinstance(error, _REFUSING_ERRORS) and not session.attached.is_set():
+        if isinstance(error, _REFUSING_ERRORS) and not session.attached.is_set():
             self._decide(HookRefusal(name, "invalid", str(error)) for name in names)
         elif error is not None:
             reason = error.detail if isinstance(error, ConnectionLost) else error
@@ -158,7 +151,6 @@ class HookAttachment:
         self.refusals = refusals
         self.accepted = [name for name in self._hooks if name not in refusals]
         self._has_deployed |= bool(self.accepted)
-        self._is_cluster_too_old = False
         self.decided.set()
 
     async def _announce(self, session: HookSession) -> None:

@@ -33,7 +33,7 @@ from tremula.errors import (
     from_wire,
 )
 from tremula.groups import worker_session
-from tremula.groups.worker_session import GROUPS_TOO_OLD, HookRefusal
+from tremula.groups.worker_session import HookRefusal
 from tremula.runtime.api.key_reader import OnValues
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import log
@@ -90,7 +90,6 @@ class HookSession:
         self._opened_at = -inf
         self._heartbeat_s = inf
         self._has_begun = False
-        self._can_continue = False  # whether its attempts may survive it
         self._has_survivors = calls.has_survivors  # of an earlier session
         self._stalled: list[str] = []
         self._read_ids = count(1)
@@ -110,7 +109,7 @@ class HookSession:
             finally:
                 self.end()  # even if it is cancelled, no attempt may keep waiting for a read
             dispatcher.unsubscribe(self)
-            is_continued = self._can_continue and isinstance(self.error, _LOST_NODE)
+            is_continued = self._lets_attempts_survive()
             if not is_continued:
                 nursery.start_soon(self._keep_flushing)
                 await self._calls.stop_all()
@@ -154,20 +153,15 @@ class HookSession:
             self.link = link
             self._calls.note_endpoint(self._affinity.endpoint)
             self._opened_at = trio.current_time()
-            hooks = self._hooks
-            if not link.node_info.get("accepts_runs_on"):  # older nodes refuse an unknown key
-                hooks = [{**each, "runs_on": None} for each in hooks]
-            name, secret, number = self._worker
-            arguments: list[object] = [name, hooks, self._is_resumed]
-            if link.node_info.get("resumes_workers"):
-                self._can_continue = True
-                arguments.append([secret, number, self._calls.pass_to(self)])
-            elif self._calls.running:
-                self.end()  # this stops them, and the next session attaches
-                return
-            else:
-                arguments[1] = [{**each, "overlap": None} for each in hooks]
-            self._stream_id = link.open_sink(self, arguments, "hooks.attach")
+            self._stream_id = link.open_sink(self, self._attach_arguments(), "hooks.attach")
+
+    def _attach_arguments(self) -> list[object]:
+        name, secret, number = self._worker
+        resumption = [secret, number, self._calls.pass_to(self)]
+        return [name, self._hooks, self._is_resumed, resumption]
+
+    def _lets_attempts_survive(self) -> bool:
+        return self.link is not None and isinstance(self.error, _LOST_NODE)
 
     def link_lost(self) -> None:
         if self.link is not None:
@@ -198,7 +192,9 @@ class HookSession:
                     self.lease_until = max(self.lease_until, sent_at + lease_ms / 1000)
                 case [worker_session.ATTACHED, heartbeat_ms, refusals, *_]:
                     self._heartbeat_s = heartbeat_ms / 1000
-                    self._on_attach(list(map(self._refusal_of, refusals)))
+                    self._on_attach(
+                        [HookRefusal(*each[: len(HookRefusal._fields)]) for each in refusals]
+                    )
                     self.attached.set()
                     self._changed.set()
                 case [worker_session.ADOPTED, name, *_] if self.lease_until > trio.current_time():
@@ -227,15 +223,6 @@ class HookSession:
     def _on_warning(self, hook: str, text: str) -> None:
         log.warning('the hook "%s": %s', hook, text)
 
-    def _refusal_of(self, fields: Sequence[Any]) -> HookRefusal:
-        """Decode a refusal. Replace the text of a 0.6 node, which takes a group for a typo."""
-        refusal = HookRefusal(*fields[: len(HookRefusal._fields)])
-        groups = [each["name"] for each in self._hooks if each.keys() & {"functions", "on_reset"}]
-        is_old = self.link is not None and not self.link.node_info.get("accepts_runs_on")
-        return (
-            refusal._replace(text=GROUPS_TOO_OLD) if is_old and refusal.name in groups else refusal
-        )
-
     def take_bookmark(self, revision: int) -> None:
         """Do nothing: the node keeps the hooks' positions in the log."""
 
@@ -253,8 +240,7 @@ class HookSession:
 
     def read_keys(self, keys: Sequence[str], is_local: bool, done: OnValues) -> None:
         """A `KeyReader`. The reads of all attempts travel together with the outcomes. Hot path."""
-        is_served = self.link is not None and self.link.node_info.get("serves_workers_reads")
-        if self.is_over or not (is_served and self.attached.is_set()):
+        if self.is_over or not self.attached.is_set():
             return done(None)
         read_id = next(self._read_ids)
         self._reads[read_id] = done

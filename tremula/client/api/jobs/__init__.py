@@ -219,9 +219,7 @@ class JobHandle(Generic[Result_co]):
 
         A workflow's run that has compensated for its failed step repeats it only with `force`.
         """
-        args: list[object] = [self.queue, [self.id]]
-        if force:  # nodes of release 0.4 do not know this argument
-            args.append(True)
+        args = [self.queue, [self.id], force]
         return bool(await self._requesting.request("job.retry", args, **wait))
 
     async def change(self, **changes: Unpack[Changes]) -> bool:
@@ -323,9 +321,7 @@ class Queue:
 
         `children` also cancels the children and calls of dead runs.
         """
-        args = [self.name, [*identities], in_ms("grace", grace, grace_ms)]
-        if children:  # nodes of release 0.8 do not know this argument
-            args.append(True)
+        args = [self.name, [*identities], in_ms("grace", grace, grace_ms), children]
         return int(await self._requesting.request("job.cancel", args, **wait))
 
     async def preview(self, identities: Iterable[int], **wait: Unpack[TimeoutOptions]) -> Details:

@@ -28,7 +28,7 @@ from tremula.jobs.options import JSON, as_json
 from tremula.jobs.states import RESTART_NOTE, SUSPECT_HEADER
 from tremula.jobs.validation import JOB_OPTIONS
 from tremula.lazy_imports import trio
-from tremula.limits.events import OLDER_RESULT_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
+from tremula.limits.events import LARGE_RESULT_BYTES, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
 from tremula.runtime.api.context import Log
 from tremula.runtime.api.exceptions import GiveUp, Snooze, retry_delay_ms
 from tremula.runtime.calls.context import LeasedJobType
@@ -76,7 +76,7 @@ class JobHolder(Protocol):
     ) -> None:
         """Settle a job. Raises Fenced."""
 
-    async def check_result(self, result: str | bytes, verdict: Verdict) -> None:
+    def check_result(self, result: str | bytes, verdict: Verdict) -> None:
         """Raise LimitExceeded unless the cluster takes this large result and its effects."""
 
     def expedite(self) -> None:
@@ -229,9 +229,9 @@ class Job(metaclass=LeasedJobType):
         be stored. If that ends the job's function or `with` block, it completes without a result.
         """
         kept, verdict = self._encode(result, effects)
-        if kept and verdict and verdict.size_bytes > OLDER_RESULT_BYTES_MAX:
+        if kept and verdict and verdict.size_bytes > LARGE_RESULT_BYTES:
             try:
-                await self._holder.check_result(kept, verdict)
+                self._holder.check_result(kept, verdict)
             except LimitExceeded as error:
                 self._unstored = error, verdict.operations or []
                 raise

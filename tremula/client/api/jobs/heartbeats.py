@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
-from tremula.client.api.jobs.handle import log
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.call import is_permanent
 from tremula.errors import TremulaError
@@ -16,7 +15,7 @@ if TYPE_CHECKING:
     from tremula.jobs.definition import Policy
 
 INTERVAL_S: Final = JOB_SILENCE_MS / 3000
-RETRY_S: Final = 10.0  # after a refusal; meanwhile an upgrade may be confirmed
+RETRY_S: Final = 10.0  # after a refusal
 
 
 class Heartbeats:
@@ -37,7 +36,6 @@ class Heartbeats:
         self._functions: dict[str, bool] = {}  # empty if none has `overlap`
         self._declared: dict[str, bool] = {}  # what the cluster has
         self._retry_at = 0.0
-        self._has_warned = False
         self._declaring = trio.Lock()
 
     @property
@@ -76,17 +74,7 @@ class Heartbeats:
         except TremulaError as error:
             if functions is not None and is_permanent(error):
                 self._retry_at = trio.current_time() + RETRY_S
-                self._warn(error)
             return False
         for job_id, token in taken:
             self._on_taken(job_id, token)
         return True
-
-    def _warn(self, error: TremulaError) -> None:
-        if error.code in ("unknown_operation", "unknown_request") and not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "overlap has no effect in the queue %s yet: upgrade all members, and run"
-                " `cluster upgrade confirm`",
-                self._queue,
-            )

@@ -1,9 +1,8 @@
 """Check that the cluster accepts a large job result, before the worker sends it.
 
-A cluster whose upgrade is not confirmed has a lower limit for results, and a node may limit the
-size of requests. It would refuse a whole batch of outcomes for one such result, and all of those
-jobs would run again. So `fit` takes the result out of its item, which is [job id, fencing token,
-"ack", result].
+A node may limit the size of requests. It would refuse a whole batch of outcomes for one such
+result, and all of those jobs would run again. So `fit` takes the result out of its item, which is
+[job id, fencing token, "ack", result].
 """
 
 from typing import Final
@@ -12,10 +11,10 @@ from tremula.client.api.groups.delivery import Waiter
 from tremula.client.api.groups.intake import IntakeOwner
 from tremula.client.api.jobs.handle import Job
 from tremula.client.api.requesting import Requesting
-from tremula.errors import LimitExceeded, TremulaError
+from tremula.errors import LimitExceeded
 from tremula.groups.cursor import Verdict
 from tremula.groups.lease import QueuedVerdict
-from tremula.limits.events import OLDER_RESULT_BYTES_MAX
+from tremula.limits.events import LARGE_RESULT_BYTES
 from tremula.runtime.calls.outcomes import Failed
 
 _ENVELOPE_BYTES: Final = 1024  # of a request, besides its result and effects
@@ -28,15 +27,12 @@ class LargeResults:
         self.unchecked: dict[tuple[int, int], Job] = {}  # by id and token
         self._requesting = requesting
         self._worker = worker
-        self._are_accepted = False
 
-    async def check(self, result: str | bytes, verdict: Verdict) -> None:
+    def check(self, result: str | bytes, verdict: Verdict) -> None:
         """Raise LimitExceeded unless the cluster takes this result and its effects."""
         size = len(result.encode() if isinstance(result, str) else result)
-        if size <= OLDER_RESULT_BYTES_MAX:
+        if size <= LARGE_RESULT_BYTES:
             return
-        if not await self._accepts_large_results():
-            raise LimitExceeded("result_bytes_max", size, OLDER_RESULT_BYTES_MAX)
         link = self._requesting.dispatcher.link
         request_bytes = verdict.size_bytes + _ENVELOPE_BYTES
         if link is not None and request_bytes > link.request_bytes_max:
@@ -49,7 +45,7 @@ class LargeResults:
             return queued
         job = self.unchecked.pop((job_id, token))
         try:
-            await self.check(result, verdict)
+            self.check(result, verdict)
         except LimitExceeded as error:
             outcome = job._without_result(error)
         else:
@@ -60,18 +56,3 @@ class LargeResults:
             note = [job.queue, self._worker.member, job_id, token, *report]
             await self._worker.submit("job.note", note)
         return [job_id, token, "ack", None], verdict, waiter
-
-    async def _accepts_large_results(self) -> bool:
-        """Find out by sending a large result for job 0, which cannot exist.
-
-        The cluster's version would tell, but a worker may lack the grant to read it.
-        """
-        if self._are_accepted:
-            return True
-        item = [0, 0, "ack", bytes(OLDER_RESULT_BYTES_MAX + 1)]
-        arguments = [self._worker.group, self._worker.member, [item], []]
-        response, _ = await self._worker.submit("group.settle", arguments)
-        if isinstance(response, TremulaError):
-            return response.code != "malformed"
-        self._are_accepted = True
-        return True

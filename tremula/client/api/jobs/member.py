@@ -51,7 +51,7 @@ from tremula.groups.lease import EventsLease, LeasedJobs, QueuedVerdict
 from tremula.jobs.states import SUSPECT_HEADER
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
-from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
+from tremula.limits.events import LARGE_RESULT_BYTES, SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import warn_of_lost_output
 from tremula.runtime.tasks.cancel_signal import CancelSignal
@@ -387,12 +387,12 @@ class QueueMember(Consumer):
         if is_awaited:
             intake.expedite()
         job.verdict_name = verdict_name
-        if argument and verdict and verdict.size_bytes > OLDER_RESULT_BYTES_MAX:
+        if argument and verdict and verdict.size_bytes > LARGE_RESULT_BYTES:
             self.large_results.unchecked[job.id, job.delivery.token] = job
 
-    async def check_result(self, result: str | bytes, verdict: Verdict) -> None:
+    def check_result(self, result: str | bytes, verdict: Verdict) -> None:
         """Raise LimitExceeded unless the cluster takes this large result and its effects."""
-        await self.large_results.check(result, verdict)
+        self.large_results.check(result, verdict)
 
     def lease_deadline(self, job: Job) -> float:
         """Return the time until which this worker certainly holds the job."""
@@ -437,7 +437,7 @@ class QueueMember(Consumer):
     # --- other methods ---
 
     def _send_hazard(self, _handler: str, *fields: str) -> None:
-        """Ignore a refusal, such as that of an older cluster, because the log has the hazard."""
+        """Ignore a refusal, because the log has the hazard."""
         with suppress(TremulaError):
             self._requesting.request_nowait("job.hazard", [self.queue, *fields], lambda _: None)
 

@@ -4,8 +4,7 @@ The request `job.define` gives the cluster each function's default options, conc
 schedules, so that they also apply to jobs that are submitted by name. It is sent again after the
 worker rejoins, when a function or a limit changes, and some time after a refusal.
 
-A worker also runs without that, as on a cluster of an earlier release: it then applies the
-`Policy` of each function itself.
+A worker also runs while that is refused: it then applies the `Policy` of each function itself.
 """
 
 from __future__ import annotations
@@ -22,19 +21,17 @@ from tremula.client.api.requesting import Requesting
 from tremula.client.connection.call import is_permanent
 from tremula.errors import DiskFull, TremulaError
 from tremula.jobs.periodic import decode_schedules
-from tremula.jobs.retention import KEEP
 from tremula.lazy_imports import trio
 
 if TYPE_CHECKING:
     from tremula.jobs.definition import Policy
 
 RETRY_S: Final = 10.0
-"""The delay after a refusal. Meanwhile an upgrade may be confirmed, or a name may be released."""
+"""The delay after a refusal. Meanwhile a name may be released."""
 _CHECK_POLL_S: Final = 0.05
 _CHECK_TIMEOUT_S: Final = 2.0
 _REFUSES_SCHEDULES: Final = ("forbidden", "vetoed", "limit_exceeded", "malformed")
 _ARGUMENTS_BEFORE_RENAMES: Final = 5
-_TOO_OLD: Final = ("unknown_operation", "unknown_request")
 
 
 class Deployment(NamedTuple):
@@ -58,7 +55,6 @@ class Registration:
         self._deployment: Deployment | None = None
         self._renames: dict[str, Any] = {}  # the former queues and names of functions
         self._rename_problem: str | None = None
-        self._lacks_keep = False  # the cluster has refused that option
         self._is_new_code = False  # the cluster has not accepted it yet
         self._schedule_problem: str | None = None
         self._due_at = inf
@@ -122,17 +118,14 @@ class Registration:
             if not (is_permanent(error) or isinstance(error, DiskFull)):  # work frees the disk
                 await trio.sleep(BACKOFF_S)
                 return 0
-            if error.code in _TOO_OLD:
-                self._report_old_cluster()
-            elif error.code not in ("unknown_member", "unknown_queue", "closed"):  # a fetch notices
+            if error.code not in ("unknown_member", "unknown_queue", "closed"):  # a fetch notices
                 self._report(str(error))
             return RETRY_S
         self.is_accepted = True
         self._is_new_code = self._declared is not declared
         if not refused:
             self._reported = None
-            is_partial = self._schedule_problem or self._rename_problem or self._lacks_keep
-            return RETRY_S if is_partial else inf
+            return RETRY_S if self._schedule_problem or self._rename_problem else inf
         owners = ", ".join(f'"{name}" belongs to {owner}' for name, owner in refused.items())
         self._report(
             f"{owners}. Use another name or that identity, or stop its workers and run"
@@ -170,41 +163,19 @@ class Registration:
         # If one rename is refused, the links that the cluster has must stay.
         for renames in (self._renames, dict.fromkeys(self._renames)) if self._renames else ():
             try:
-                refused = await self._request([*padded, renames])
+                refused = await self._requesting.request("job.define", [*padded, renames])
                 break
             except TremulaError as error:
-                if error.code not in (*_REFUSES_SCHEDULES, *_TOO_OLD):
+                if error.code not in _REFUSES_SCHEDULES:
                     raise
                 problem = problem or str(error)
         else:
-            refused = await self._request(arguments)
+            refused = await self._requesting.request("job.define", arguments)
         if problem not in (None, self._rename_problem):
             text = "new renames have no effect in the queue %s until the cluster accepts them: %s"
             log.error(text, self._queue, problem)
         self._rename_problem = problem
         return dict(refused)
-
-    async def _request(self, arguments: list[Any]) -> Any:
-        """Send `job.define`, without `keep` if the cluster does not know that yet."""
-        queue, member, functions, *others = arguments
-        try:
-            refused = await self._requesting.request("job.define", arguments)
-        except TremulaError as error:
-            without = [_without_keep(each) for each in functions]
-            if error.code != "malformed" or without == functions:
-                raise
-            refused = await self._requesting.request(
-                "job.define", [queue, member, without, *others]
-            )
-            if not self._lacks_keep:
-                log.warning(
-                    "finished jobs of the queue %s are kept only as in 0.8 for now: upgrade all"
-                    " members, and run `cluster upgrade confirm`", queue,
-                )  # fmt: skip
-            self._lacks_keep = True
-            return refused
-        self._lacks_keep = False
-        return refused
 
     async def _check_schedules(self) -> None:
         """Wait briefly for the leader's verdict. `cluster doctor` reports a later one."""
@@ -221,10 +192,6 @@ class Registration:
             log.error("the cluster refuses schedules of the queue %s: %s", self._queue, problem)
         self._schedule_problem = problem
 
-    def _report_old_cluster(self) -> None:
-        if any(each["options"] or "schedules" in each for each in self._functions):
-            self._report("upgrade all members, and run `cluster upgrade confirm`")
-
     def _report(self, problem: str) -> None:
         if problem != self._reported:
             self._reported = problem
@@ -239,11 +206,6 @@ def _function(name: str, policy: Policy) -> dict[str, Any]:
     if schedules := decode_schedules(policy.schedules):
         function["schedules"] = [list(each) for each in schedules]
     return function
-
-
-def _without_keep(function: dict[str, Any]) -> dict[str, Any]:
-    options = {name: value for name, value in function["options"].items() if name != KEEP}
-    return {**function, "options": options}
 
 
 def _keeping_schedules(function: dict[str, Any]) -> dict[str, Any]:

@@ -10,7 +10,6 @@ from typing import Any, Final
 from tremula.client.api.jobs.handle import log
 from tremula.client.api.requesting import Requesting
 from tremula.errors import TremulaError
-from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import GIVEN_BACK_MAX
 
@@ -38,14 +37,9 @@ class UnreadableJobs:
         job_ids = [job_id for job_id, _ in unreadable]
         for first in range(0, len(job_ids), GIVEN_BACK_MAX):
             part = job_ids[first : first + GIVEN_BACK_MAX]
-            try:
-                arguments = [self._queue, self._member, token, part, delay_ms]
+            arguments = [self._queue, self._member, token, part, delay_ms]
+            with suppress(TremulaError):
                 await self._requesting.request("job.give_back", arguments)
-            except TremulaError:  # as while an upgrade is held
-                verdicts = [[job_id, token, "later", delay_ms] for job_id in part]
-                arguments = [QUEUE_PREFIX + self._queue, self._member, verdicts]
-                with suppress(TremulaError):
-                    await self._requesting.request("group.settle", arguments)
 
     def _warn(self, unreadable: Sequence[Sequence[Any]]) -> None:
         now = trio.current_time()

@@ -225,22 +225,17 @@ async def test_expedited_acks_do_not_wait_for_a_batch(mock_clock: Any) -> None:
         nursery.cancel_scope.cancel()
 
 
-class OldCluster(Cluster):
-    """Knows neither `group.ack` nor the argument `packed` of `group.fetch`."""
-
-    async def request(self, name: str, args: Any = (), **_: Any) -> Any:
-        if len(args) > 6:
-            raise Malformed("too many arguments")
-        return await super().request(name, args)
+class RefusingCluster(Cluster):
+    """Refuses `group.ack`."""
 
     async def submit(self, name: str, arguments: list[Any]) -> tuple[Any, bool]:
         response = await super().submit(name, arguments)
-        return (Malformed("unknown request"), True) if name == "group.ack" else response
+        return (Malformed("refused"), True) if name == "group.ack" else response
 
 
-async def test_an_old_cluster_gets_the_old_requests(autojump_clock: Any) -> None:
-    """The member repeats a refused fetch and refused acks in the old form, and then keeps to it."""
-    cluster = OldCluster()
+async def test_refused_acks_are_settled(autojump_clock: Any) -> None:
+    """Later ones are sent as plain acks again."""
+    cluster = RefusingCluster()
     cluster.answer = [7, 0, [[1, _event(5)], [1, _event(6)]], 0]
     cluster.may_answer.set()
     async with _fetching(cluster) as intake:
@@ -253,6 +248,7 @@ async def test_an_old_cluster_gets_the_old_requests(autojump_clock: Any) -> None
         assert [(name, arguments[2]) for name, arguments in cluster.submitted] == [
             ("group.ack", [(7, [5])]),
             ("group.settle", [[5, 7, "ack", None]]),
+            ("group.ack", [(7, [6])]),
             ("group.settle", [[6, 7, "ack", None]]),
         ]
         assert (cluster.lost, intake.is_flushed) == ([], True)
