@@ -200,7 +200,6 @@ class HookLimits:
     rejected_pause_ms: int = limit(1_000, "Delay before a failed command is resent.")
     drain_ms_max: int = limit(40_000, "Wait for running attempts at shutdown.")
     settle_ms_max: int = limit(5_000, "Wait for the last checkpoints at shutdown.")
-    register_pause_ms: int = limit(10_000, "Retry interval to register with an older cluster.")
     leader_drain_ms: int = limit(2_000, "How long `leader` attempts outlive the leadership.")
     watch_poll_ms: int = limit(1_000, "Interval between checks for changed handler files.")
     history_attempts_max: int = limit(100, "Attempts per handler in `cluster hook history`.")

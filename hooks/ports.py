@@ -64,10 +64,6 @@ class Keys(Protocol):
     """The part of a node's view that transactions need."""
 
     @property
-    def has_transactions(self) -> bool:
-        """Whether every node validates the reads of effects."""
-
-    @property
     def revision(self) -> int:
         """The revision of the newest event that this node has applied."""
 
@@ -94,40 +90,12 @@ class ClusterPort(Keys, Protocol):
     fetch_keys: KeyReader
     """Serves the reads of a hook's store: from the applied state, or after a read barrier."""
 
-    @property
-    def has_jobs(self) -> bool:
-        """Whether every node supports jobs."""
-
-    @property
-    def has_deliveries(self) -> bool:
-        """Whether every node accepts webhook attempts in checkpoints."""
-
-    @property
-    def has_deploys(self) -> bool:
-        """Whether every node supports rollbacks, renames and changes of the partitions."""
-
     def filter_view(self, handler: str, delivery: Delivery) -> Delivery | None:
         """Return an event as a handler's filter may see it, or None if all of it is hidden."""
 
     @property
-    def tracks_failed_changes(self) -> bool:
-        """Whether every node accepts handled key changes in checkpoints."""
-
-    @property
-    def entry_version(self) -> int:
-        """The version of the last applied entry, which every node supports."""
-
-    @property
     def steady_ms(self) -> int:
         """The time of the last applied entry, on the cluster's steady clock."""
-
-    @property
-    def advances_floors(self) -> bool:
-        """Whether every node accepts `group.advance`."""
-
-    @property
-    def traces_effects(self) -> bool:
-        """Whether every node accepts the traceparent of an attempt in checkpoints."""
 
     @property
     def node(self) -> str:

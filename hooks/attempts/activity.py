@@ -58,7 +58,7 @@ def merge_activity(histories: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
     """Add up the activity in several nodes' responses to `hooks.history`."""
     totals: dict[int, Interval] = {}
     for history in histories:
-        for each in history.get("activity", ()):  # older nodes omit it
+        for each in history["activity"]:
             total = totals.setdefault(each["start_ms"], Interval(each["start_ms"]))
             total.attempts += each["attempts"]
             total.failures += each["failures"]

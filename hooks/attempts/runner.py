@@ -53,9 +53,6 @@ class Runner(Protocol):
     attempt, the runner retries the interrupted ones internally and reports no failure for them.
     """
 
-    reads_traceparents: bool = True
-    """Whether the runner takes the trace context from the event if the attempt has none. The later
-    events of a series (see `attempt`) depend on this."""
     is_silent: bool = False
     """Whether its heartbeat is overdue."""
     is_lost: bool = False

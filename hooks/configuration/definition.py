@@ -323,11 +323,6 @@ class HandlerDefinition:
         is_mirror = isinstance(self.settings, ForwardSettings) and self.settings.keys is not None
         return is_mirror or self.type is HandlerType.FILE or self.keys is not None
 
-    @property
-    def needs_version_14(self) -> bool:
-        """Whether it uses features that need all nodes to support Raft entries of version 14."""
-        return bool(self.functions) or self.on_reset
-
     def matches(self, topic: str) -> bool:
         """Return whether the handler receives a topic, before its filter is applied. Job events
         never become jobs, because each would cause another. A hook on keys gets only the events

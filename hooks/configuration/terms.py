@@ -9,7 +9,7 @@ from tremula.jobs.options import split_rate
 from tremula.values.units import format_duration
 
 RATE_UNITS: Final = {1_000: "s", 60_000: "m", 3_600_000: "h"}
-"""The periods that nodes before entry version 13 can read, as they spell them."""
+"""The periods that a stored rate spells without a number."""
 
 Path = tuple[str | int, ...]
 

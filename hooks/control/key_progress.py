@@ -85,8 +85,6 @@ def problems(port: ClusterPort, handler: KnownHandler) -> Iterator[str]:
     """Yield what keeps a hook on keys from being current or exact."""
     if handler.definition.keys is None:
         return
-    if not port.has_deploys:  # hooks on keys need the same version of all nodes as deploys
-        yield "a hook on keys starts when the upgrade of the cluster is finished"
     connection, name = port.connection, handler.name
     feeds = _feeds_of(connection, handler)
     failing = [feed for feed in feeds if failing_keys.listing(connection, feed, 1)]

@@ -341,8 +341,6 @@ class HookService:
         free_slots = self.limits.attempts_in_flight_max - self._attempts.in_flight
         turn = agenda.take(now_ms, free_slots, polls=polls)
         for lane in turn:
-            if not lane.work.buffer.has_folds:
-                lane.work.buffer.has_folds = self.port.entry_version >= lane.folds_since
             if lane.is_stale:
                 if lane.is_on_demand:
                     self._on_demand.refresh(lane)
@@ -386,7 +384,6 @@ class HookService:
                 self._placed_for = None  # another lane may replace it
             self._poll_soon()
             return
-        lane.progress.idles = self.port.advances_floors
         flush = self._flushing or now_ms < self._flush_until_ms
         checkpoint_ms = self._checkpoints.send(lane, nursery, now_ms, flush=flush)
         status_ms = self._lanes.handovers.reconcile(lane, nursery, now_ms, self._stopping)

@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from hooks.configuration import hook_groups
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.replicated import deploys, policies, worker_hooks
 from tremula.limits.events import EFFECT_HOPS_MAX
@@ -133,11 +132,6 @@ class StoredHandler(NamedTuple):
     def is_webhook(self) -> bool:
         """Whether the active policy is that of a webhook which was created through the API."""
         return bool(msgpack.unpackb(self.policy).get("type") == WEBHOOK_TYPE)
-
-
-def has_groups(connection: apsw.Connection) -> bool:
-    """Return whether every node supports groups of hooks."""
-    return int(connection.execute("SELECT version FROM entry_format").get) >= hook_groups.SINCE
 
 
 def change_count(connection: apsw.Connection) -> int:

@@ -53,9 +53,6 @@ _REVEALING: Final = Failed(
     final=True,
 )
 _WORKER_LEFT: Final = Failed("its worker has stopped: try again")
-_MISTAKEN_CALL: Final = "a parameter of the type Change and the option `keys` need each other"
-"""The error of a 0.6 worker, which takes a call for the change of a key."""
-_TOO_OLD: Final = Failed("the hook's worker is too old for calls: upgrade it to 0.7", final=True)
 
 
 class _SentAttempt(NamedTuple):
@@ -72,10 +69,7 @@ class WorkerRunner(Runner):
     A suspect waits for the earlier attempts, and the later ones wait for it.
     """
 
-    def __init__(
-        self, send: Send, redact: Redact, limits: HookLimits, *, reads_traceparents: bool = True
-    ) -> None:
-        self.reads_traceparents = reads_traceparents
+    def __init__(self, send: Send, redact: Redact, limits: HookLimits) -> None:
         self.redact = redact
         self._send = send
         self._limits = limits
@@ -186,8 +180,6 @@ class WorkerRunner(Runner):
         outcome = self._checked(wire, output)
         if not call.allows_effects and isinstance(outcome, Succeeded) and outcome.effects:
             outcome = _REVEALING
-        elif isinstance(outcome, Failed) and _MISTAKEN_CALL in outcome.error:
-            outcome = _TOO_OLD if any(each.is_call for each in call.deliveries) else outcome
         call.on_end(outcome)
         self._send_calls()
 

@@ -29,7 +29,6 @@ from hooks.replicated import worker_hooks
 from hooks.routing import Decision, RoutingVerdict
 from hooks.workers.runner import WorkerRunner
 from pubsub import group_reads
-from pubsub.group_state import handovers
 from tremula.runtime.api.delivery import Delivery
 
 _NAME_LENGTH: Final = 48  # of the part of a member's name that the worker chooses
@@ -123,8 +122,6 @@ class WorkerService(HookService):
     @property
     def can_move(self) -> bool:
         """Whether the service of another node could continue all that this one would."""
-        if self.port.entry_version < handovers.SINCE:
-            return False
         bound = [work for work in self.works if not work.definition.hands_over_keys]
         if self._stopping:  # it releases its waiting events anyway
             return not any(work.running or work.finished for work in bound)

@@ -12,6 +12,7 @@ from typing import Any
 import apsw
 import trio
 
+from cluster.core.raft.entry_format import VERSION
 from hooks.conditions.evaluator import Evaluator
 from hooks.ports import Unavailable
 from hooks.replicated import (
@@ -41,13 +42,12 @@ from pubsub.consumer_groups import (
     membership,
     replays,
 )
-from pubsub.group_state import failed_changes
 from pubsub.retention_rules import CAP, record_trim
 from tests.hooks.workbench import CLUSTER_ID, ListLog
 from tremula.events import event as events
 from tremula.events.event import Event
-from tremula.groups.failures import REPORTED_SINCE
 from tremula.runtime.api.delivery import Delivery
+from tremula.values import read_sets
 from tremula.values.rejection import Rejection
 
 APPLY_SECONDS = 0.002
@@ -86,7 +86,7 @@ class FakeCluster:
         self.members = [("a", "10.0.0.1:7471"), ("b", "10.0.0.2:7471")]
         self.emits_registrations = False  # off, so that tests count only their own events
         self._apply = Apply(self.connection, self._run)
-        self.version = REPORTED_SINCE  # of its entries
+        self.version = VERSION  # of its entries
         self._log_index = 0
         self._operations: dict[str, Callable[..., Any]] = {
             "group.define": transitions.define,
@@ -186,6 +186,8 @@ class FakeCluster:
                 self.do("group.expire", int(trio.current_time() * 1000))
 
     def _run(self, name: str, arguments: Any) -> Any:
+        if name == read_sets.CHECK:  # its keys have no revisions, so no read is stale
+            return None
         if name not in ("put", "publish"):
             return Rejection("unknown_operation", f"{name} cannot be an effect")
         return self._operations[name](self._apply, *arguments)
@@ -207,11 +209,6 @@ class FakePort:
         self.events_read = self.reads = 0
         self.labels: dict[str, str] = {}
         self.is_upgraded = False
-        self.has_jobs = True
-        self.has_transactions = False  # its keys have no revisions
-        self.has_deliveries = False  # this cluster uses an older checkpoint version
-        self.traces_effects = False
-        self.advances_floors = True
         self.stale_leader: str | None = None  # the leader at the time of the disconnect
         self._stale: tuple[apsw.Connection, int] | None = None  # the state at the disconnect
         self._random = random.Random(seed)
@@ -297,20 +294,8 @@ class FakePort:
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + self.monotonic_ms()
 
-    @property
-    def entry_version(self) -> int:
-        return self.cluster.version
-
-    @property
-    def has_deploys(self) -> bool:
-        return self.cluster.version >= deploys.SINCE
-
     def filter_view(self, handler: str, delivery: Delivery) -> Delivery | None:
         return delivery
-
-    @property
-    def tracks_failed_changes(self) -> bool:
-        return self.cluster.version >= failed_changes.SINCE
 
     @property
     def is_leader(self) -> bool:

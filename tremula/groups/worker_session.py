@@ -30,9 +30,6 @@ HAZARD: Final = "hazard"  # handler, function, kind, message
 Reason = Literal["invalid", "forbidden", "on_nodes", "owned", "conflict", "limit_exceeded"]
 
 
-GROUPS_TOO_OLD: Final = "on_reset or a HookGroup needs release 0.7: finish the upgrade of all nodes"
-
-
 class HookRefusal(NamedTuple):
     """Why a node has not accepted one of a worker's hooks."""
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from cluster.core.node.replica import Replica
 
 BACKOFF_S: Final = 0.05
-REJECTED_BACKOFF_S: Final = 1.0  # until this node is a member, and all members are upgraded
+REJECTED_BACKOFF_S: Final = 1.0  # until this node is a member
 
 
 async def declare_port(config: NodeConfig, replica: Replica, client: LocalClient) -> None:

@@ -14,7 +14,7 @@ from cluster.features.forwarding.plan import ForwardedEvent, ForwardPosition, Ta
 from tremula.client import Client
 from tremula.client.api.results import Decided
 from tremula.effects import Effect, compare, put, txn
-from tremula.errors import LimitExceeded, Malformed, TremulaError
+from tremula.errors import LimitExceeded, TremulaError
 from tremula.runtime.api.context import Log
 from tremula.runtime.api.exceptions import TryAgain
 
@@ -67,11 +67,7 @@ class TargetCluster:
         client = self.client.with_meta(causation_id=step.cause)
         if any(step.traceparents):
             arguments = [*txn(compares, then).arguments, [*step.traceparents, None]]
-            try:
-                return Decided(*await client.request("txn", arguments))
-            except TremulaError as error:
-                if error.code != Malformed.kind:  # as from a target below entry version 13
-                    raise
+            return Decided(*await client.request("txn", arguments))
         return await client.txn(compares, then)
 
 

@@ -76,7 +76,7 @@ class Delays:
         if core.log.persisted_index < appended_index and own_fsync_s < SLOW_FROM_S:
             # Finished commits understate a disk that is slowing down, also those of the peers.
             own_fsync_s, stored_index = SLOW_FROM_S, appended_index
-        # An earlier release reports only its fsync, so the rest counts as no better than here.
+        # Without a reply, only a peer's fsync is known. The rest counts as no better than here.
         # This node's own fsync may have caused its stall.
         unknown = {"stall": max(0.0, stall_s - own_fsync_s), "trip": trip_s}
         peers_s = {}

@@ -29,15 +29,14 @@ from cluster.core.node.node import Node
 from cluster.core.server.authorizer import Authorizer, LoggedMeta
 from cluster.features.handlers import permissions
 from cluster.features.handlers.ownership import affected_names, claim_refusal
-from hooks.configuration import hook_groups
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.python_settings import PythonSettings
 from hooks.execution.membership.session import lease_clock_ms
 from hooks.ports import Unavailable
 from hooks.replicated import deploys, policies, registrations, worker_hooks
 from hooks.workers.definitions import parse_declaration, predecessors_first
-from tremula.errors import Forbidden, NoLeader, Stopping, TremulaError, UnknownRequest
-from tremula.groups.worker_session import GROUPS_TOO_OLD, HookRefusal, Reason
+from tremula.errors import Forbidden, NoLeader, Stopping, TremulaError
+from tremula.groups.worker_session import HookRefusal, Reason
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.runtime.tasks.callback_result import await_callback
 from tremula.values.rejection import Rejection
@@ -131,8 +130,6 @@ class Deployer:
             error = await await_callback(self._node.read_index)
         if isinstance(error, TremulaError):
             raise error
-        if self._node.machine.entry_version < worker_hooks.SINCE:
-            raise UnknownRequest("hooks.attach")  # as from a node of an older release
 
     async def _parse(
         self, hooks: list[dict[str, Any]]
@@ -156,17 +153,10 @@ class Deployer:
                 handler = parse_declaration(declared, self._node.config.limits.hooks)
                 if isinstance(handler, str):
                     refusals.append(HookRefusal(name, "invalid", handler))
-                elif (
-                    handler.needs_version_14
-                    and self._node.machine.entry_version < hook_groups.SINCE
-                ):
-                    refusals.append(HookRefusal(name, "invalid", GROUPS_TOO_OLD))
                 else:
                     prefixes = permissions.readable_prefixes(handler.pattern.text, self._grants)
                     if handler.keys is not None:
                         prefixes = (handler.keys,)
-                    if self._node.machine.entry_version < worker_hooks.RUNS_ON_SINCE:
-                        handler = replace(handler, runs_on=None)
                     handlers.append(replace(handler, key_prefixes=prefixes))
         return handlers, refusals
 

@@ -76,9 +76,7 @@ class WorkerSession:
         self._caller = caller
         self._request_id = request_id
         self._limits = limits = node.config.limits.hooks
-        self._runner = WorkerRunner(
-            self._send, self.port.redact, limits, reads_traceparents=caller.reads_traceparents
-        )
+        self._runner = WorkerRunner(self._send, self.port.redact, limits)
         self._service: WorkerService | None = None
         self._outbox: list[Sequence[object]] = []
         self._outbox_bytes = 0
@@ -336,7 +334,7 @@ class WorkerSession:
 
     async def _record_losses(self, service: WorkerService, names: Sequence[str]) -> None:
         """Blame the running events, unless the worker has come back and replaced its member."""
-        if self._lost.keys().isdisjoint(names) or self.port.entry_version < worker_losses.SINCE:
+        if self._lost.keys().isdisjoint(names):
             return
         was_alone = self._runner.is_isolating
         with suppress(Unavailable):  # then this node may be the cause

@@ -19,7 +19,6 @@ from cluster.core.server.reads import catch_up
 from cluster.features.vetoes.gate import VetoGate
 from cluster.features.vetoes.proposed_changes import RequestNotApplied, effects_of
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
-from hooks.schedules import runs
 from hooks.schedules import state as schedule_state
 from hooks.schedules.cron_syntax import step_warning
 from hooks.schedules.definitions import has_same_timing, is_identical, with_marks
@@ -80,19 +79,14 @@ async def add(
     await node.components[VetoGate].evaluate_action(items, principal)
     if warning := step_warning(parsed.cron):
         node.log.warning("a schedule has a misleading step", schedule=name, reason=warning)
-    arguments: list[object] = [name, definition, *times]
-    if node.machine.entry_version >= schedule_state.IDEMPOTENT_SINCE:
-        arguments.append(starts_now)
+    arguments = [name, definition, *times, starts_now]
     return await node.client.submit_as(principal, "schedule.define", arguments)
 
 
 def _keeps_slot(node: Node, known: schedule_state.ScheduleRow, new: dict[str, Any]) -> bool:
     """Return whether a changed schedule will still fire its last slot, after the jitter."""
-    return (
-        node.machine.entry_version >= schedule_state.KEPT_SLOTS_SINCE
-        and schedule_state.kept_slot(node.machine.connection, known.name) is not None
-        and has_same_timing(known.definition, new)
-    )
+    is_kept = schedule_state.kept_slot(node.machine.connection, known.name) is not None
+    return is_kept and has_same_timing(known.definition, new)
 
 
 async def resume(node: Node, principal: str, name: str) -> object:
@@ -101,7 +95,7 @@ async def resume(node: Node, principal: str, name: str) -> object:
     known, now_ms = _require_schedule(node, name), _now_ms(node)
     kept_ms = schedule_state.kept_slot(node.machine.connection, name) if known.is_paused else None
     skipped, times = resumption(name, _stored_timing(known), kept_ms, now_ms)
-    arguments = [name, *times, *_digest(node, known)]
+    arguments = [name, *times, known.digest]  # it fails if the effects are replaced before it
     if skipped:  # so there is a kept slot, and the entry version has this argument
         arguments.append(skipped)
     return await node.client.submit_as(principal, "schedule.restart", arguments)
@@ -147,10 +141,11 @@ async def run(
         if len(slots_ms) > FIRINGS_MAX:
             raise Malformed(f"more than {FIRINGS_MAX} slots: use a shorter period")
     batch_size = max(1, FIRED_DEFINITIONS_BYTES_MAX // len(msgpack.packb(known.definition)))
-    done, digest, refusal = 0, _digest(node, known), None
+    done, refusal = 0, None
     for batch in (slots_ms[at : at + batch_size] for at in range(0, len(slots_ms), batch_size)):
+        arguments = [name, batch, known.digest]
         try:
-            done += await node.client.submit_as(principal, "schedule.act", [name, batch, *digest])
+            done += await node.client.submit_as(principal, "schedule.act", arguments)
         except Rejected as error:
             refusal = error
         except DefiniteError:
@@ -173,11 +168,6 @@ def _stored_timing(schedule: schedule_state.ScheduleRow) -> Timing:
         return from_stored(schedule.definition)
     except ValueError as problem:
         raise Malformed(str(problem)) from None
-
-
-def _digest(node: Node, known: schedule_state.ScheduleRow) -> list[bytes]:
-    """Return the argument that makes an operation fail if the effects are replaced before it."""
-    return [known.digest] if node.machine.entry_version >= runs.AUTHENTICATED_SINCE else []
 
 
 def _require_schedule(node: ServedNode, name: str) -> schedule_state.ScheduleRow:

@@ -110,8 +110,8 @@ class ScheduleFileSync:
         except Unavailable:
             return  # the next poll finds the change again
         if isinstance(verdict, Rejection):
-            if verdict.code in ("unknown_operation", "unknown_member"):
-                return  # until all nodes are upgraded, or this one is a member
+            if verdict.code == "unknown_member":
+                return  # until this node is a member
             self._refused[name] = str(verdict)
             self.log.error("schedule refused", schedule=name, reason=verdict.detail)
         elif verdict == file_state.KEPT and change.definition is not None:

@@ -113,7 +113,7 @@ def paused_schedule(name: str, failures: int) -> Report:
 
 
 def of_handler(row: Mapping[str, Any]) -> Iterator[Report]:
-    """Yield the reports for a row of `hooks.list`, which may come from an older node."""
+    """Yield the reports for a row of `hooks.list`."""
     name = row["handler"]
     if cause := _handler_cause(row):
         reason, detail, remedy = cause

@@ -101,13 +101,11 @@ def agreement_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
         yield _agreement_on("leader", reachable, "leader", _ELECTION)
     yield _agreement_on("version", reachable, "version", "Upgrade the older ones.", level="warning")
     yield from _hold_findings(reachable)
-    known = [node for node in reachable if "time_zone_data" in node]  # older nodes omit it
-    if known:
-        yield _agreement_on(
-            "schedules", known, "time_zone_data",
-            "Update the time-zone data of all machines: slots go by those of the leader.",
-            level="warning",
-        )  # fmt: skip
+    yield _agreement_on(
+        "schedules", reachable, "time_zone_data",
+        "Update the time-zone data of all machines: slots go by those of the leader.",
+        level="warning",
+    )  # fmt: skip
     yield from _digest_findings(reachable)
     yield from _lag_findings(reachable)
     yield from _backup_findings(reachable)
@@ -177,7 +175,7 @@ def _agreement_on(
 def _hold_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     """Report a data format that is held back, as a reminder to confirm the upgrade."""
     for node in nodes:
-        if held := node.get("held_entry_version"):  # older nodes omit it
+        if held := node["held_entry_version"]:
             yield Finding(
                 "version", "warning",
                 f"{node['node']} holds entry version {held}, so new features are off",
@@ -211,7 +209,7 @@ def _lag_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
 
 def _backup_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     """Report the age of the newest backup through any node. Warn after two intervals."""
-    known = {node["node"]: node["backup"] for node in nodes if "backup" in node}
+    known = {node["node"]: node["backup"] for node in nodes}
     ages = [(each["age_ms"], name) for name, each in known.items() if each["age_ms"] is not None]
     intervals_ms = [each["interval_ms"] for each in known.values() if each["interval_ms"]]
     remedy = "Run `cluster backup create FILE`, or schedule backups in [backup]."
@@ -222,13 +220,8 @@ def _backup_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
             yield Finding("backup", "warning", detail, remedy)
         else:
             yield Finding("backup", "ok", detail)
-    elif known:  # older nodes do not report it
+    else:
         yield Finding("backup", "warning", "no backup was taken through these nodes", remedy)
-
-
-def handler_list_arguments(settings: dict[str, Any]) -> list[object]:
-    """Return the arguments of `hooks.list` for `handler_findings`. Older nodes accept none."""
-    return [True] if settings.get("webhooks_on_demand") else []
 
 
 def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> Iterator[Finding]:

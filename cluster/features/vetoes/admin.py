@@ -11,7 +11,7 @@ from cluster.features.vetoes.node_rules import NodeVetoRules
 from hooks.conditions.evaluator import find_schema_problem
 from hooks.configuration.vetoes import KEYS, parse_veto
 from hooks.vetoes import state as veto_state
-from tremula.errors import Malformed, Rejected
+from tremula.errors import Malformed
 
 RULE_REQUEST_BYTES_MAX: Final = 32 << 10  # checked before parsing; above every valid rule
 
@@ -27,10 +27,7 @@ async def set_rule(node: Node, principal: str, table: dict[str, Any]) -> object:
         raise Malformed("; ".join(map(str, problems)))
     if declared.code is not None:
         raise Malformed("code comes from the file of a node: a request can set a condition only")
-    rules = node.components[NodeVetoRules]
-    rules.check_condition(declared.rule)
-    if rejection := rules.upgrade_problem(covers_handlers=declared.rule.covers_handlers):
-        raise Rejected.of(rejection)
+    node.components[NodeVetoRules].check_condition(declared.rule)
     schema = declared.rule.schema
     if schema and (problem := await find_schema_problem(node.hooks.evaluator, schema)):
         raise Malformed(f"schema: {problem}")

@@ -39,7 +39,6 @@ from cluster.features.vetoes.evaluation import Rules, Steps, VetoVerdict
 from cluster.features.vetoes.increments import MustSplit
 from cluster.features.vetoes.key_states import KeyStates
 from cluster.features.vetoes.operations import (
-    LEASE_KEYS_SINCE,
     OPERATIONS,
     REFUSE,
     WITH_EFFECTS,
@@ -287,7 +286,7 @@ class VetoGate(WriteGate):
             verdicts[0].seen[key] = (
                 node.machine.revision if is_range else keys.stored(key).mod_revision
             )
-        if request.name == "lease.revoke" and node.machine.entry_version >= LEASE_KEYS_SINCE:
+        if request.name == "lease.revoke":
             digest = lease_digest(node.machine.connection, active, request.args[0])
             verdicts[0].seen[etcd_vetoes.ANY_NEW_KEY] = digest
         rules = self._rules_of(active)

@@ -33,7 +33,7 @@ from hooks.conditions.evaluator import Evaluator
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
 from hooks.vetoes import state as veto_state
-from hooks.vetoes.rule import COVERS_HANDLERS_SINCE, DEFINING_FIELDS, Rule, question_header
+from hooks.vetoes.rule import DEFINING_FIELDS, Rule, question_header
 from tremula.errors import Malformed
 from tremula.runtime.api.delivery import JSON_TYPE
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
@@ -42,8 +42,8 @@ from tremula.values.rejection import Rejection
 
 BACKOFF_S: Final = 0.5
 EXPIRY_MARGIN_MS: Final = 1_000  # extra time for the cluster to expire the request
-UPGRADE_PAUSE_S: Final = 5.0
-"""Until all members are upgraded, writes proceed without the rules."""
+JOINING_PAUSE_S: Final = 5.0
+"""Until this node is a member, writes proceed without the rules."""
 
 
 class NodeVetoRules(OwnRules):
@@ -135,13 +135,6 @@ class NodeVetoRules(OwnRules):
         if is_new and (problem := condition.problem(str(rule.require))):
             raise Malformed(f"require: {problem}")
 
-    def upgrade_problem(self, *, covers_handlers: bool) -> Rejection | None:
-        """Return why the cluster cannot have such a rule yet, or None."""
-        if covers_handlers and self._replica.machine.entry_version < COVERS_HANDLERS_SINCE:
-            detail = "covers_handlers needs 0.7: upgrade all nodes, then `cluster upgrade confirm`"
-            return Rejection("unknown_operation", detail)
-        return None
-
     @property
     def covers_handlers(self) -> bool:
         """Whether a rule in this node's file also checks the writes of handlers."""
@@ -200,15 +193,10 @@ class NodeVetoRules(OwnRules):
             for name in verdict:
                 self._log.warning("another veto rule of this name is active", rule=name)
             return BACKOFF_S if self.has_undeclared else float("inf")
-        verdict = self.upgrade_problem(covers_handlers=self.covers_handlers) or verdict
-        if verdict.code in ("unknown_operation", "unknown_member"):
-            pause_s = UPGRADE_PAUSE_S
-        else:
-            pause_s = float("inf")
         if self._problem != verdict.detail:
             self._log.error("veto rules refused", reason=verdict.detail)
         self.has_undeclared, self._problem = False, verdict.detail
-        return pause_s
+        return JOINING_PAUSE_S if verdict.code == "unknown_member" else float("inf")
 
 
 class RequestReplyRunner(Runner):

@@ -26,7 +26,7 @@ class Abandonment(Poller):
 
     def poll(self, machine: Machine, now: float, steady_ms: int) -> list[object]:
         limit_ms = self._node.config.limits.hooks.disabled_retention_ms
-        if not limit_ms or machine.entry_version < abandoned.SINCE or steady_ms < self._due_ms:
+        if not limit_ms or steady_ms < self._due_ms:
             return []
         since_ms, service = max(0, steady_ms - limit_ms), self._node.hooks.runtime.service
         resident = () if service is None else service.handlers

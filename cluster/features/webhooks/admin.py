@@ -29,7 +29,6 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType, group
 from hooks.configuration.keys import KEYS
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings, content_keys
 from hooks.configuration.tables import other_names, respell
-from hooks.configuration.terms import RATE_UNITS
 from hooks.control import backtest
 from hooks.control.known_handlers import find_handler
 from hooks.control.samples import sample_topic
@@ -44,7 +43,6 @@ from hooks.webhooks.state import StoredWebhook, Verification
 from hooks.webhooks.stored_handlers import build_handler
 from pubsub import history
 from pubsub.consumer_groups import dead_letters
-from pubsub.group_state import failed_changes, first_failures
 from pubsub.group_state.group_tables import load_group
 from tremula.client.api.admin.webhook_changes import merge_tables
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
@@ -62,13 +60,6 @@ OVERLAP_MS: Final = 86_400_000
 SECRET: Final = "secret_file"  # its key in the contents
 BODY: Final = "body_file"
 PREFIXES: Final = {"v1": signing.SHARED, "v2a": signing.PRIVATE}
-_JOB_OPTIONS_SINCE: Final = 13  # the entry version with `backoff_max`, and rates of any period
-_KEYS_SINCE: Final = {
-    "disable_on_gone": 10,
-    owners.KEY: owners.SINCE,
-    "backoff_max_ms": _JOB_OPTIONS_SINCE,
-    "retry_for_ms": first_failures.SINCE,
-}
 _OPTIONS: Final = ("name", "signature", "verify", "replace")
 _EVENT: Final = ("topic", "key", "payload")  # the fields of a test event
 _RECOVERED_MAX: Final = 200  # dead letters per redrive, which is then never `too_costly`
@@ -236,8 +227,8 @@ async def resend(node: Node, principal: str, webhook: str, revision: int) -> dic
     letter = dead_letters.show(node.machine.connection, group, revision)
     if not isinstance(letter, Rejection):
         # The caller has chosen this event, which the log would supply even if it is superseded.
-        force = [True] if node.machine.entry_version >= failed_changes.SINCE else []
-        await node.client.submit_as(principal, "dlq.redrive", [group, [revision], *force])
+        force = True
+        await node.client.submit_as(principal, "dlq.redrive", [group, [revision], force])
         return {"webhook": webhook, "revision": revision, "from": "dead letters"}
     events = node.read_events(revision, 1, 1)
     if not events or events[0].revision != revision:
@@ -399,15 +390,7 @@ async def _define(
             raise Malformed(f"filter: {problem}")
     definition, contents = _merged(webhook.definition, {}), _merged(webhook.contents, {})
     for key in definition.keys() & {"rate_limit", "rate_limit_per_key"}:
-        definition[key] = str(getattr(handler, key))  # older nodes read "5/m", but not "5/1m"
-    for key, since in _KEYS_SINCE.items():
-        if key in definition and node.machine.entry_version < since:
-            raise Malformed(f"{key}: older nodes do not support it; upgrade all nodes first")
-    for rate in filter(None, (handler.rate_limit, handler.rate_limit_per_key)):
-        if rate.period_ms not in RATE_UNITS and node.machine.entry_version < _JOB_OPTIONS_SINCE:
-            raise Malformed(
-                f'older nodes do not support the rate "{rate}"; upgrade all nodes first'
-            )
+        definition[key] = str(getattr(handler, key))  # one spelling: "5/m" for "5/1m"
     arguments = [webhook.id, node.name, handler.policy(), definition, contents]
     await node.client.submit_as(principal, operation, [*arguments, webhook.is_verified, *more])
 

@@ -29,7 +29,7 @@ def list_(
     now_ms, text = context.machine.wall_ms, (search or "").lower()
     webhooks = webhook_state.load(connection, after or "", owner.split(",") if owner else ())
     matching = (each for each in webhooks if text in _searched(each))
-    page = islice(matching, page_size(limit) if limit else None)  # released clients do not page
+    page = islice(matching, page_size(limit) if limit else None)
     return [webhook_details(connection, webhook, now_ms) for webhook in page]
 
 

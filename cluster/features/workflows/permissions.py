@@ -117,7 +117,7 @@ def _timeline(run: Row, request: Redacting) -> Row | Forbidden:
         run = {**run, "entries": [_entry(entry, request) for entry in run["entries"]]}
     elif run["state"] == "running" and request.allows([Need("jobs.work", run["queue"])]):
         # A worker may have lost a grant since it fetched the run. If it got the journal without its
-        # data, a worker of release 0.4 would take the empty values for the results of its steps.
+        # data, it might take the empty values for the results of its steps.
         return Forbidden("the worker", "to read the event that started this run")
     else:
         run = _without_data(run)

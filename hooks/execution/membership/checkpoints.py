@@ -116,8 +116,7 @@ class Checkpoints:
         result, is_repeated = await self._submit(arguments)
         code = result.code if isinstance(result, Rejection) else None
         lane.is_over_quota = code == capacity.QUOTA_EXCEEDED
-        may_list_orders = code in capacity.CODES and self._port.entry_version >= capacity.SINCE
-        if may_list_orders and not progress.lists_orders:
+        if code in capacity.CODES and not progress.lists_orders:
             progress.lists_orders = True
             self._log_refusal(work, result)
             progress.on_refused()
@@ -174,8 +173,6 @@ class Checkpoints:
 
     def _with_key_changes(self, lane: Lane, checkpoint: Checkpoint) -> list[Any]:
         """Return a checkpoint's rows with the handled changes that may supersede a dead letter."""
-        if not self._port.tracks_failed_changes:
-            return checkpoint.rows
         tracked = partial(failed_changes.tracked_keys, self._port.connection, lane.placement.group)
         changes = lane.work.outcomes.key_changes.to_report(checkpoint.items, tracked)
         rows: list[Any] = checkpoint.rows

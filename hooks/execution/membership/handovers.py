@@ -23,7 +23,7 @@ from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated.holdings import declaration_of
 from pubsub import group_reads
 from pubsub.consumer_groups.handing_over import REPLACED
-from pubsub.group_state.handovers import SINCE, Status, checksum_of, replaces
+from pubsub.group_state.handovers import Status, checksum_of, replaces
 from tremula.values.rejection import Rejection
 
 CHECK_EVERY_MS: Final = 250  # while a lane runs attempts or is in trouble
@@ -43,7 +43,7 @@ class Handovers:
     async def join(self, lane: Lane) -> Rejection | None:
         """Join a lane's group, in place of the earlier members of the same worker."""
         survivors = self.resumption.survivors.get(lane.name, Survivors())
-        if lane.definition.hands_over_keys and self._port.entry_version >= SINCE:
+        if lane.definition.hands_over_keys:
             await stop_survivors(survivors.without_key)
             return await self._enter(lane, survivors)
         if any(replaces(each, self._session.member) for each in self._members(lane)):
@@ -102,8 +102,6 @@ class Handovers:
             return lane.status_due_ms if lane.work.running or lane.is_troubled else None
         is_member = lane.membership in (Membership.MEMBER, Membership.DRAINING)
         if not (is_member and lane.definition.hands_over_keys) or lane.is_stale:
-            return None
-        if self._port.entry_version < SINCE:
             return None
         lane.status_due_ms = now_ms + CHECK_EVERY_MS
         self._observe(lane, now_ms)

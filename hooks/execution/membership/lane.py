@@ -15,13 +15,11 @@ from enum import Enum
 from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition
-from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
 from hooks.execution.events.partition import Item
 from hooks.execution.membership.availability import Availability
 from hooks.execution.membership.roster import Placement
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import Checkpoint, HandlerProgress
-from hooks.replicated import folds
 from hooks.replicated.holdings import Holdings
 from hooks.replicated.long_waits import Wait
 from pubsub.group_reads import Assignment
@@ -81,12 +79,6 @@ class Lane:
     @property
     def name(self) -> str:
         return self.placement.definition.name
-
-    @property
-    def folds_since(self) -> int:
-        """The entry version from which every next owner of its partitions reads its folds."""
-        is_webhook = isinstance(self.definition.settings, StoredWebhookSettings)
-        return folds.WEBHOOKS_SINCE if is_webhook else folds.SINCE
 
     @property
     def is_eligible(self) -> bool:

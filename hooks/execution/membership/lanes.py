@@ -45,7 +45,6 @@ from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import holdings, pauses
 from hooks.routing import view_warning
 from pubsub import group_reads
-from pubsub.consumer_groups.checkpoint import LEAVES_AFTER_SINCE
 from pubsub.consumer_groups.handing_over import REPLACED
 from pubsub.group_state import former_patterns, inheritance, key_rates, worker_losses
 from pubsub.group_state.failed_changes import of_redrive
@@ -119,12 +118,6 @@ class Lanes:
                 placement = replace(placement, is_member=False, jobs=(), problem=problem)
             if (lane := lanes.pop(handler.name, None)) is not None:
                 self.place(lane, placement)
-                if (
-                    node_info.has_handovers
-                    and handler.hands_over_keys
-                    and lane.holdings.status is None
-                ):
-                    self.agenda.add(lane)  # it has joined before the upgrade
             elif (lane := self.by_name.get(handler.name)) is not None:
                 self.drop(lane)  # it has run on demand so far
             else:
@@ -409,7 +402,7 @@ class Lanes:
             return False
         if (witness := _witness_of(sent)) is None:
             return not (sent.items or sent.record_counts)  # it only advances floors
-        return witness is not lane.left_after and self._port.entry_version >= LEAVES_AFTER_SINCE
+        return witness is not lane.left_after
 
     async def _leave(self, lane: Lane) -> None:
         if await self._session.leave(lane.placement.group, after=lane.left_after):

@@ -9,8 +9,7 @@ definition that the cluster stores. An item without a usable policy has its name
 
 `Registrar.run` is a loop: it builds the list, submits `hook.register` if needed, and sleeps until
 something changes. The response names the handlers for which the cluster has kept another policy.
-Those are the `conflicts`. A handler is *withheld*, and listed only as a problem, while it uses a
-feature that some node's release lacks.
+Those are the `conflicts`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -23,11 +22,9 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import registrations, settings
 from tremula.events.topics import Pattern
-from tremula.groups.worker_session import GROUPS_TOO_OLD
 from tremula.values.rejection import Rejection
 
 _POLICIES_PER_STEP: Final = 64  # about 10 ms
-_UNKNOWN: Final = "unknown_operation"  # returned by a leader that writes version 1 entries
 
 
 class Registrar:
@@ -122,25 +119,15 @@ class Registrar:
             return True
         registered = registrations.reported_by(self._port.connection, node)
         if rows or self._policies or self._rows is not None:
-            expected = self._policies.keys() - self._withheld()
-            return self._rows is None or not expected.issubset(registered)
+            return self._rows is None or not set(self._policies).issubset(registered)
         return bool(self._topics or registered)
-
-    def _withheld(self) -> list[str]:
-        """Return the handlers that the cluster is not known to support."""
-        newer = [name for name, (handler, _) in self._policies.items() if handler.needs_version_14]
-        return newer if newer and not registrations.has_groups(self._port.connection) else []
 
     def _list(self) -> list[list[Any]]:
         """Return a row for each handler of this node and for each item that failed to load."""
-        withheld = self._withheld()
         rows: list[list[Any]] = [
             [policy, handler.enabled, self.problems.get(handler.name)]
             for handler, policy in self._policies.values()
-            if handler.name not in withheld
         ]
-        if self.is_settled:  # before that, this node may not know the cluster's version
-            rows += [[name, True, GROUPS_TOO_OLD] for name in withheld]
         known = self._policies
         # Problems that were found at run time and concern no handler, such as a failed reload.
         noted = {
@@ -163,18 +150,13 @@ class Registrar:
     async def _register(self) -> int:
         """Register once. Return the delay before a retry in milliseconds, or 0 on success."""
         rows = self._list()
-        withheld = self._withheld()
         result = await self._port.submit("hook.register", [self._port.node, rows])
         if isinstance(result, Rejection):
-            if result.code == _UNKNOWN:
-                return self._limits.register_pause_ms
             self.is_settled = True
             self._port.log.error("handlers not registered", reason=result.detail, code=result.code)
             self.conflicts = {handler.name: result.detail for handler in self._handlers}
             self._on_change()
             return self._limits.rejected_pause_ms
-        if withheld != self._withheld():  # the write has made this node catch up
-            return await self._register()
         own = {handler.name for handler in self._handlers} - self._load_problems.keys()
         kept = {
             name: reason

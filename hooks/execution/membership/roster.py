@@ -28,7 +28,6 @@ from hooks.ports import ClusterPort
 from hooks.replicated import policies, registrations, settings, worker_hooks
 from hooks.replicated.registrations import Registration
 from pubsub import history
-from pubsub.group_state import handovers
 from tremula.events.topics import Pattern
 
 _NAME_TAKEN: Final = "this name belongs to a webhook or an owner: rename the handler in its file"
@@ -70,20 +69,10 @@ class NodeInfo:
     name: str
     labels: Mapping[str, str]
     is_leader: bool
-    has_jobs: bool = True  # every node in the cluster supports jobs
-    has_deploys: bool = True  # see `ClusterPort`
-    has_handovers: bool = True  # every node supports them
 
     @classmethod
     def of(cls, port: ClusterPort) -> NodeInfo:
-        return cls(
-            name=port.node,
-            labels=port.labels,
-            is_leader=port.is_leader,
-            has_jobs=port.has_jobs,
-            has_deploys=port.has_deploys,
-            has_handovers=port.entry_version >= handovers.SINCE,
-        )
+        return cls(name=port.node, labels=port.labels, is_leader=port.is_leader)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,10 +110,9 @@ def placement_of(
             handler = handler.with_policy(registration.policy)
         except (ValueError, TypeError, KeyError) as error:
             return replace(idle, problem=f"its registered policy needs a newer release: {error}")
-    elif reason := _standby_reason(handler, active, node_info):
+    elif reason := _standby_reason(handler, active):
         return replace(idle, standby=f"on standby: {reason}")
-    # events wait until jobs are supported
-    fits = is_in_scope(handler, node_info) and (node_info.has_jobs or handler.queue is None)
+    fits = is_in_scope(handler, node_info)
     runs_jobs = fits and registration.enabled and not active.is_paused
     return Placement(
         definition=handler,
@@ -135,16 +123,12 @@ def placement_of(
     )
 
 
-def _standby_reason(
-    handler: HandlerDefinition, active: ActiveConfig, node_info: NodeInfo
-) -> str | None:
+def _standby_reason(handler: HandlerDefinition, active: ActiveConfig) -> str | None:
     """Return why a handler must not run under its own policy for now, or None."""
     registration, own = active.registered[handler.name], handler.policy()
     policy = registration.policy
     if registration.renamed_to is not None:
         return f'"{registration.renamed_to}" has taken its place; it resumes if that one is removed'
-    if handler.renamed_from in active.registered and not node_info.has_deploys:
-        return "renamed_from takes effect when the upgrade of the cluster is finished"
     if policies.is_namesake(own, policy):
         return f"{policies.name_taken(policy)}; rename the other one"
     has_own_group = handler.scope is Scope.NODE and policy["scope"] == Scope.NODE
@@ -152,12 +136,7 @@ def _standby_reason(
     if has_own_group or not handler.gets_events or not keys:
         return None
     higher = f"version {registration.version + 1}"
-    if node_info.has_deploys:
-        remedy = f"it runs once that definition is no longer deployed anywhere, or with {higher}"
-    elif "partitions" in keys:
-        remedy = "restore the number of partitions, or finish the upgrade of the cluster"
-    else:
-        remedy = f"deploy it with {higher}"
+    remedy = f"it runs once that definition is no longer deployed anywhere, or with {higher}"
     origin = f" in {policy['defined_in']}" if policies.has_other_source(own, policy) else ""
     names = ", ".join(map(shared_name, keys))
     return f"the active definition{origin} differs in {names}; {remedy}"

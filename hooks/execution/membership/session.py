@@ -216,7 +216,7 @@ class MemberSession:
 
     def _find_obstacle(self, definition: HandlerDefinition) -> Rejection | None:
         """Return why the group cannot be adapted to a deploy yet. A local read spares a write."""
-        row = self.group_in_transition(definition) if self._port.has_deploys else None
+        row = self.group_in_transition(definition)
         return None if row is None else transitions.find_obstacle(self._port.connection, row)
 
     def _join_arguments(self, group: str) -> Sequence[Any]:

@@ -40,7 +40,7 @@ async def report_waits(
     async def check(*, with_counts: bool) -> None:
         checked = list(lanes.by_name.values())
         await _update(port, checked, runners, revisions)
-        if checked and port.entry_version >= long_waits.SINCE:
+        if checked:
             await _send(port, member, checked, with_counts=with_counts)
 
     await trio.sleep(_EARLY_CHECK_MS / 1000)
@@ -78,7 +78,7 @@ def _pause_of(port: ClusterPort, lane: Lane) -> list[Wait]:
     """Return the report of a pause that outlasts the next check, if there is one."""
     shaping, now_ms = lane.work.scheduler.shaping, port.monotonic_ms()
     pause = None if shaping is None else shaping.pause(now_ms + CHECK_MS)
-    if pause is None or port.entry_version < long_waits.PAUSES_SINCE:
+    if pause is None:
         return []
     cause, due_ms = pause
     until_ms = port.wall_ms() + due_ms - now_ms

@@ -23,7 +23,7 @@ async def advance_idle_floors(
     while True:
         await trio.sleep(limits.floor_checkpoint_ms / 1000)
         revision, idle = reader.idle_readers(member)
-        while idle and port.advances_floors:
+        while idle:
             lagging = idle_floors.behind(port.connection, revision, idle[:ADVANCED_GROUPS_MAX])
             idle = idle[ADVANCED_GROUPS_MAX:]
             if lagging:

@@ -28,7 +28,7 @@ from hooks.execution.work.handover import note_missing
 from hooks.execution.work.key_hooks import KeyFeed
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
-from hooks.replicated import callable_hooks, passed_calls, registrations
+from hooks.replicated import callable_hooks, registrations
 from hooks.routing import is_published
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.consumer_groups.losses import expected_from
@@ -121,7 +121,7 @@ class EventReader:
 
     def look_ahead(self, work: HandlerWork, now_ms: int) -> int | None:
         """Let calls pass the events that a handler has not read. Return when to call again."""
-        if not _lets_calls_pass(work.definition) or self._port.entry_version < passed_calls.SINCE:
+        if not _lets_calls_pass(work.definition):
             return None
         served = (each for each in work.partitions.values() if not each.is_quiet)
         if all(work.position_of(each) >= self._port.revision for each in served):

@@ -115,8 +115,7 @@ class Attempts:
             # A change with an erased value must not run, and only `_begin` checks for that.
             if min(in_flight) <= erased_to:
                 return ()
-        runner = self._runners.get(work.definition.type)  # job mode needs none
-        return work.take_following(head, with_traces=bool(runner and runner.reads_traceparents))
+        return work.take_following(head)
 
     def _begin(
         self, work: HandlerWork, items: Sequence[Item], tasks: Tasks, now_ms: int, wall_ms: int
@@ -258,7 +257,7 @@ class Attempts:
             outcome = _without_quotes(outcome)
         if span is not None:
             spans.end_attempt(span, outcome)
-            if isinstance(outcome, Succeeded) and port.traces_effects:
+            if isinstance(outcome, Succeeded):
                 items[-1].traceparent = span.traceparent
         # Submitting a job is not recorded as an attempt: the handler runs later, in the job.
         is_submission = attempt.handler.submits_jobs and isinstance(outcome, Succeeded)
@@ -270,7 +269,7 @@ class Attempts:
             if not is_submission:
                 work.metrics.record(outcome, took_ms)
                 self.failure_reporter.record(attempt.handler, outcome)
-            if isinstance(outcome, Failed) and port.has_jobs:
+            if isinstance(outcome, Failed):
                 self._record_failure(items, attempt, outcome, started_ms, now_ms)
             work.end(items, outcome, now_ms, port.random(), took_ms)
             key = items[0].queue
@@ -278,7 +277,7 @@ class Attempts:
             if is_retried and attempt.handler.hands_over_keys:
                 runner = self._runners[attempt.handler.type]
                 runner.report_wait(attempt, items[0].attempt, key.state.value, key.due_ms - now_ms)
-            if attempt.handler.type is HandlerType.WEBHOOK and port.has_deliveries:
+            if attempt.handler.type is HandlerType.WEBHOOK:
                 retry_ms = wall_ms + key.due_ms - started_ms if is_retried else None
                 self._record_delivery(items[-1], attempt, outcome, wall_ms, took_ms, retry_ms)
         if isinstance(outcome, Failed) and attempt.delivery.logs_failure(attempt.number):

@@ -77,14 +77,13 @@ class RunningSeries:
         """Record the outcomes of the next attempts in order. Hot path."""
         outcomes = outcomes[: len(self._waiting)]
         self._work.begin_following(len(outcomes))
-        is_unavailable = self._work.transactions.is_unavailable
         for outcome in outcomes:
             item = self._current
             self._current = self._waiting.popleft()
             if item.key in self._refused:
                 item.stop = None
                 self._overtakers.append(item)
-            elif isinstance(outcome, Succeeded) and not is_unavailable(outcome):
+            elif isinstance(outcome, Succeeded):
                 self._record_success(item, outcome, self._elapsed_us // 1000)
                 self._elapsed_us += outcome.took_us or 0
             else:

@@ -40,11 +40,11 @@ class Pace:
         return min(SERIES_EVENTS_MAX, int(_PLANNED_US / max(self._mean_us, 1)))
 
 
-def gather(head: Item, scheduler: Scheduler, count_max: int, *, with_traces: bool) -> list[Item]:
+def gather(head: Item, scheduler: Scheduler, count_max: int) -> list[Item]:
     """Return the events that follow `head` in its series, marked as running. Hot path.
 
     All suitable events of one key are taken before the next key, because other keys could also run
-    in parallel. `with_traces` says whether the runner can take the trace context from the events.
+    in parallel.
     """
     by_key: list[list[Item]] = []
     events_left, bytes_left = count_max + 1, SERIES_BYTES_MAX
@@ -53,7 +53,7 @@ def gather(head: Item, scheduler: Scheduler, count_max: int, *, with_traces: boo
         taken = []
         for item in islice(key.events, events_left):
             bytes_left -= item.size_bytes
-            if bytes_left < 0 or not _fits_series(with_traces, item):
+            if bytes_left < 0 or not _fits_series(item):
                 break
             if item is not head:
                 if item.guard is not None and scheduler.is_useless(item):
@@ -71,11 +71,11 @@ def gather(head: Item, scheduler: Scheduler, count_max: int, *, with_traces: boo
     return [item for turn in zip_longest(*by_key) for item in turn if item is not None][1:]
 
 
-def _fits_series(with_traces: bool, item: Item) -> bool:
+def _fits_series(item: Item) -> bool:
     """Return whether an attempt needs nothing but its event and its fencing token."""
     assert item.delivery is not None
     traceparent = item.delivery.event.traceparent
-    if traceparent is not None and not (with_traces and spans.is_passed_on(traceparent)):
+    if traceparent is not None and not spans.is_passed_on(traceparent):
         return False
     is_special = item.coalesced or item.retry or item.is_suspect or (item.conflict and item.defers)
     return item.attempt == 1 and item.failure is None and not is_special

@@ -18,6 +18,7 @@ from typing import Final
 from hooks.execution.transactions.uncommitted import read_set
 from hooks.ports import Keys
 from tremula.effects import Effect
+from tremula.limits.keys import TRANSACTION_READS_MAX
 from tremula.values import read_sets
 from tremula.values.arguments import is_count
 from tremula.values.read_sets import Read
@@ -40,11 +41,7 @@ def with_conditions(effects: tuple[Effect, ...], took_ms: int) -> tuple[Effect, 
             conditions.append([key, arguments[position]])
     if not conditions:
         return effects
-    # Older clusters accept fewer reads. If the handler's own reads suit such a cluster, the
-    # conditions must stay within its limit too.
-    is_older = read_sets.are_reads(reads or (), read_sets.SINCE)
-    reads_max = read_sets.reads_max(read_sets.SINCE if is_older else read_sets.RANGES_SINCE)
-    if len(conditions) + len(reads or ()) > reads_max:
+    if len(conditions) + len(reads or ()) > TRANSACTION_READS_MAX:
         return effects
     arguments = [*(reads or ()), *conditions], read_sets.reservation_ms(took_ms)
     writes = effects if reads is None else effects[1:]

@@ -36,9 +36,6 @@ from tremula.values.read_sets import Read
 
 _FAILURES_REPEATED_MAX: Final = 10  # a function may always fail, while its keys keep changing
 _HOLDING_ATTEMPTS: Final = 256  # after one whose client had to wait, or might have
-_UNAVAILABLE: Final = Failed(
-    "context.store needs all nodes on this release: finish the upgrade, and confirm it"
-)
 _MALFORMED: Final = Failed(
     "the read set of the effects is malformed", final=True, never_blocks=True
 )
@@ -46,7 +43,6 @@ _revision_of: Final = attrgetter("revision")
 
 
 class _NoKeys:
-    has_transactions = False
     revision = 0
 
     def read_key(self, key: str) -> None:
@@ -98,12 +94,6 @@ class Transactions:
 
     # --- outcomes ---
 
-    def is_unavailable(self, success: Succeeded) -> bool:
-        """Return whether `prepare` will fail an attempt, to be retried after an upgrade."""
-        effects = success.effects
-        has_reads = bool(effects) and effects[0].name == read_sets.CHECK
-        return has_reads and not self._keys.has_transactions
-
     def prepare(self, success: Succeeded, took_ms: int) -> tuple[Effect, ...] | Failed:
         """Return the effects to commit for a success that has some. Hot path."""
         effects = success.effects
@@ -114,13 +104,11 @@ class Transactions:
             if not self._holding_left:
                 self._scheduler.awaits_commit = None
                 self._scheduler.release(KeyState.COMMIT)
-        if effects[0].name == read_sets.CHECK:
-            if not (effects[0].arguments and read_sets.are_reads(effects[0].arguments[0])):
-                return _MALFORMED
-            if not self._keys.has_transactions:
-                return _UNAVAILABLE
-        elif not self._keys.has_transactions:
-            return effects
+        first = effects[0]
+        if first.name == read_sets.CHECK and not (
+            first.arguments and read_sets.are_reads(first.arguments[0])
+        ):
+            return _MALFORMED
         return conditional_writes.with_conditions(effects, took_ms)
 
     def repeats_success(

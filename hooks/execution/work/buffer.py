@@ -42,7 +42,6 @@ class Buffer:
         self.limits = limits
         self.events_left = 0  # how many more events the current read of the log may add
         self.bytes_left = 0
-        self.has_folds = False  # whether all members of the group understand folds
         self.waiting_max = min(SNOOZED_EVENTS_MAX, bytes_max // SNOOZED_EVENT_BYTES)
         self.reload: Reload | None = None  # None for a hook on keys
         self._partitions = partitions
@@ -57,7 +56,7 @@ class Buffer:
     @property
     def can_fold(self) -> bool:
         """Whether it may read past waiting keys. With one order, there is only one key."""
-        return self.has_folds and self._scheduler.definition.order_by is not OrderBy.HANDLER
+        return self._scheduler.definition.order_by is not OrderBy.HANDLER
 
     def measure(self, reading: Sequence[PartitionWork], turn_events: int) -> bool:
         """Compute `events_left` and `bytes_left`. Return whether there is enough space to read.

@@ -396,7 +396,7 @@ class HandlerWork:
                 return items
         return ()
 
-    def take_following(self, head: Item, *, with_traces: bool = True) -> Sequence[Item]:
+    def take_following(self, head: Item) -> Sequence[Item]:
         """Return the events that may follow an attempt from `take` in a series. Hot path."""
         turns = self.scheduler.turns
         free = self._limits.unsettled_events_max - len(self.finished) - turns.following
@@ -405,7 +405,7 @@ class HandlerWork:
             return ()
         if head.survivor is not None:
             return ()
-        following = series.gather(head, self.scheduler, count_max, with_traces=with_traces)
+        following = series.gather(head, self.scheduler, count_max)
         turns.following += len(following)
         turns.count_started(len(following), self.scheduler.now_ms)
         return following

@@ -67,9 +67,6 @@ class HandlerProgress:
         self.in_flight: Checkpoint | None = None
         self.work = work
         self.delay_ms = limits.checkpoint_ms  # for finished events that nothing waits for
-        # Whether a separate task (`idle_floors.py`) moves the floors past events that do not match
-        # the handler. Such events then need no checkpoint.
-        self.idles = False
         self.lists_orders = False  # they cost time, so only after a checkpoint has not fitted
         self._limits = limits
         self._awaited_to = 0  # the newest event that a client has waited for
@@ -263,8 +260,11 @@ class HandlerProgress:
         return False
 
     def _lags(self, partition: PartitionWork) -> bool:
-        """Return whether a partition needs a checkpoint even if none of its events finishes."""
-        if not self.idles or partition.attempt_records:
+        """Return whether a partition needs a checkpoint even if none of its events finishes.
+
+        A separate task (`idle_floors.py`) moves the floors past events that do not match.
+        """
+        if partition.attempt_records:
             return True
         return partition.floor < self.work.matched_to and (
             partition.floor < self.work.position_of(partition)

@@ -10,7 +10,6 @@ from trio.testing import MockClock
 from hooks.control import explain as explanations
 from hooks.control.stage import merge
 from hooks.execution.service import HookService
-from hooks.replicated.long_waits import PAUSES_SINCE
 from tests.harness.waiting import until
 from tests.hooks.fleet import Fleet, Node, returns_immediately, running_fleet
 from tremula.events.event import Event
@@ -185,7 +184,6 @@ async def test_a_held_event_has_a_reason(
 async def test_every_node_names_a_pause(clock: MockClock) -> None:
     """The event's owner knows its breaker, and the other node has its report."""
     async with running_fleet() as fleet:
-        fleet.cluster.version = PAUSES_SINCE
         fleet.add_handler("h", fails, breaker_failures=1, breaker_open="1m")
         nodes = await fleet.start("a", "b")
         await settle(fleet)

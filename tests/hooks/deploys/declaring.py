@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from hooks.replicated import deploys
 from tests.hooks.fleet import Body, Fleet, Node, returns_immediately
 
 
@@ -12,8 +11,7 @@ def declare(fleet: Fleet, body: Body = returns_immediately, name: str = "h", **k
     fleet.add_handler(name, body, start="latest", **keys)
 
 
-async def start(fleet: Fleet, *names: str, version: int = deploys.SINCE) -> list[Node]:
-    fleet.cluster.version = version
+async def start(fleet: Fleet, *names: str) -> list[Node]:
     fleet.cluster.set_leader("a")
     nodes = await fleet.start(*names)
     for node in nodes:

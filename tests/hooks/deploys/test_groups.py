@@ -9,9 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from hooks.configuration import hook_groups
 from hooks.configuration.handlers import parse_handler
-from hooks.replicated.registrations import load_problems
 from pubsub.apply import Apply
 from pubsub.group_state import timer_table
 from pubsub.retention_rules import protected_groups
@@ -41,11 +39,8 @@ def declare(fleet: Fleet, code: Code) -> None:
 
 
 @asynccontextmanager
-async def running(
-    code: Code, nodes: str = "a", version: int = hook_groups.SINCE
-) -> AsyncIterator[Fleet]:
+async def running(code: Code, nodes: str = "a") -> AsyncIterator[Fleet]:
     async with running_fleet() as fleet:
-        fleet.cluster.version = version
         fleet.cluster.emits_registrations = True
         fleet.cluster.set_leader("a")
         declare(fleet, code)
@@ -218,19 +213,6 @@ async def test_a_rollback_hands_timers_back_by_topic(
         await restart_with(fleet, old)
         for timer, owner in zip(timers, owners, strict=True):
             assert timer in timer_table.owners_of(connection, f"hook.{owner}")
-
-
-async def test_a_group_waits_for_the_end_of_an_upgrade(clock: MockClock) -> None:
-    """The node's other hooks run meanwhile."""
-    async with running([group("xy"), *hooks("z")], version=hook_groups.SINCE - 1) as fleet:
-        publish(fleet, "z")
-        await until(lambda: fleet.ended)
-        assert "finish the upgrade" in load_problems(fleet.cluster.connection)[0].problem
-        fleet.cluster.version = hook_groups.SINCE
-        fleet.cluster.do("migrate", hook_groups.SINCE - 1)
-        await trio.sleep(5)
-        revisions = publish(fleet, "xy")
-        await until(lambda: fleet.revisions("g") == revisions)
 
 
 async def test_a_split_without_renamed_from_is_reported(

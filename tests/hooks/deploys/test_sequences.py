@@ -8,7 +8,6 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from hooks.replicated import deploys
 from pubsub.group_state import group_settings
 from tests.harness.waiting import until
 from tests.hooks.deploys.declaring import declare, start
@@ -145,29 +144,3 @@ async def test_a_seek_after_a_repartition_repeats_the_events(clock: MockClock) -
         await until(lambda: a.service.works[0].partitions)
         fleet.cluster.do("group.seek", "hook.h", "earliest")
         await until(lambda: fleet.revisions("h") == [revision, revision])
-
-
-@pytest.mark.parametrize(
-    ("keys", "remedy"),
-    [
-        ({"version": 2, "partitions": 1}, "restore the number of partitions"),
-        ({"pattern": "hooks.kv.>"}, "deploy it with version 3"),
-        (RENAMED, "when the upgrade of the cluster is finished"),
-    ],
-)
-async def test_a_deploy_waits_while_an_older_entry_version_is_held(
-    clock: MockClock, keys: dict[str, Any], remedy: str
-) -> None:
-    """It names the way out, and takes effect by itself at the end of the upgrade."""
-    async with running_fleet() as fleet:
-        declare(fleet, version=2)
-        (a,) = await start(fleet, "a", version=deploys.SINCE - 1)
-        declare(fleet, **keys)
-        await a.reload()
-        revision = fleet.cluster.put("k")
-        assert remedy in delay_of(a)
-        fleet.cluster.version = deploys.SINCE
-        fleet.cluster.do("migrate", deploys.SINCE - 1)
-        await until(lambda: fleet.ended)
-        assert [run.revision for run in fleet.ended] == [revision]
-        assert not a.service.problems

@@ -145,13 +145,13 @@ async def test_an_older_policy_does_not_come_back_with_a_reload(clock: MockClock
     """A node whose file has a lower version keeps its own timeout and reports the difference."""
     async with running_fleet() as fleet:
         fleet.add_handler("h", returns_immediately, version=2, timeout="1s")
-        (a,) = await fleet.start("a")
+        a, _ = await fleet.start("a", "b")
         await until(lambda: a.service.works[0].partitions)
         redefine(fleet, "h", version=1, timeout="9s")
         await a.reload()
         assert a.service.works[0].definition.timeout_ms == 9_000
         assert registered(fleet, "h").version == 2
-        assert "version 2 is in force" in a.service.problems["h"]
+        assert "version 2 is active" in a.service.problems["h"]
 
 
 async def test_removed_handler_finishes_and_releases_retention(clock: MockClock) -> None:

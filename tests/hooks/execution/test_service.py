@@ -161,16 +161,18 @@ async def test_nodes_that_start_together_join_different_groups_first(clock: Mock
 
 
 async def test_a_refused_definition_keeps_only_that_handler_from_running(clock: MockClock) -> None:
-    """A partition count that differs from the cluster's is reported, and other handlers run."""
+    """A group of another mode is reported, and other handlers run."""
     async with running_fleet() as fleet:
-        fleet.add_handler("wrong", returns_immediately, partitions=8)
+        fleet.add_handler("wrong", returns_immediately)
         fleet.add_handler("right", returns_immediately)
-        fleet.cluster.do("group.define", "hook.wrong", "hooks.kv.*", 4, "latest", 0)
+        fleet.cluster.do(
+            "group.define", "hook.wrong", "hooks.kv.*", 1, "latest", 0, {"mode": "competing"}
+        )
         (a,) = await fleet.start("a")
         fleet.cluster.put("k")
         await fleet.until_done("right")
         assert fleet.revisions("wrong") == []
-        assert "partitions_fixed" in a.service.problems["wrong"]
+        assert "competing" in a.service.problems["wrong"]
 
 
 async def test_a_changed_pattern_is_registered_with_a_higher_version(clock: MockClock) -> None:

@@ -58,9 +58,8 @@ class Mirror:
 
 
 @asynccontextmanager
-async def mirroring(version: int = failed_changes.SINCE, **keys: object) -> AsyncIterator[Mirror]:
+async def mirroring(**keys: object) -> AsyncIterator[Mirror]:
     async with running_fleet() as fleet:
-        fleet.cluster.version = version
         mirror = Mirror(fleet)
         fleet.add_handler("h", mirror.handle, max_attempts=1, on_failure="dead_letter", **keys)
         await fleet.start("a")
@@ -167,11 +166,3 @@ async def test_the_next_owner_knows_that_a_redrive_is_superseded(clock: MockCloc
         await fleet.start("b")
         await fleet.until_done("h")
         assert (mirror.copied, mirror.letters("superseded")) == ([b"new"], [True])
-
-
-async def test_an_older_cluster_redrives_everything(clock: MockClock) -> None:
-    """Its entries must apply as they do on the nodes that are not upgraded yet."""
-    async with mirroring(failed_changes.SINCE - 1) as mirror:
-        old, _ = await mirror.write(b"bad", b"new")
-        assert mirror.tracked == 0
-        assert await mirror.redrive([old]) == [old]

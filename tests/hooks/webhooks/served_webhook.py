@@ -6,12 +6,10 @@ from typing import Any
 
 import trio
 
-from hooks import authors
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerType
 from hooks.execution.service import HookService
-from hooks.webhooks import state as webhook_state
 from tests.harness.entries import Driver
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.webhooks.stored_webhook import arguments
@@ -55,9 +53,7 @@ async def serving(
     port: FakePort, receiver: Receiver | None = None, **settings: Any
 ) -> AsyncIterator[Receiver]:
     """Create a webhook, and run a hook service for it."""
-    port.cluster._operations |= {"define": webhook_state.define, "delete": webhook_state.delete}
-    port.cluster.connection.execute(authors.SCHEMA)
-    port.cluster.do("define", *arguments(**settings))
+    port.cluster.do("webhook.add", *arguments(**settings))
     receiver = receiver or Receiver()
     service = HookService(
         port, [], {HandlerType.WEBHOOK: receiver}, boot_id="1", sends_webhooks=True

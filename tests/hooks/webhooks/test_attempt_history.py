@@ -11,8 +11,8 @@ from hooks.limits import DELIVERIES_KEPT_MAX
 from hooks.replicated import attempt_log
 from pubsub import group_reads
 from tests.harness.waiting import until
-from tests.hooks.fake_cluster import FakeCluster, FakePort
-from tests.hooks.webhooks.served_webhook import Receiver, serving
+from tests.hooks.fake_cluster import FakePort
+from tests.hooks.webhooks.served_webhook import MachineCluster, Receiver, serving
 from tests.hooks.webhooks.stored_webhook import GROUP
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 
@@ -34,10 +34,9 @@ class ScriptedReceiver(Receiver):
 
 @pytest.fixture
 def port() -> FakePort:
-    port = FakePort(FakeCluster(), "a")
-    port.has_deliveries = True
-    port.cluster.version = attempt_log.SINCE
-    return port
+    cluster = MachineCluster()
+    cluster.members = [("a", "")]
+    return FakePort(cluster, "a")
 
 
 def history(port: FakePort) -> list[dict[str, Any]]:

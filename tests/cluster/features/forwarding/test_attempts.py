@@ -2,7 +2,6 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,8 +10,6 @@ from cluster.core.config.server_limits import ServerLimits
 from cluster.features.forwarding.handler import Forwarder, _rewind
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.harness.entries import Driver
-from tests.harness.previous_release import previous_release
-from tests.harness.processes import RealCluster
 from tremula import HookContext, put
 from tremula.client import TrioClient
 from tremula.runtime.api.delivery import to_delivery
@@ -130,14 +127,3 @@ async def test_a_refused_rewind_is_reported() -> None:
         context = await route.context(await route.source.publish("t", ""))
         assert not await _rewind(context, 1)
     assert route.logged == ["cannot return to the other cluster's position"]
-
-
-@pytest.mark.slow
-async def test_a_target_of_0_5_gets_a_traced_event(tmp_path: Path) -> None:
-    """It knows neither a transaction's traceparents, nor the join of a consumer with a name."""
-    old = RealCluster(tmp_path, "a", environment=previous_release(tmp_path / "release", 12))
-    async with old, old.client() as target, cluster_of(1) as here, client_of(here) as source:
-        await target.group("g").create("t")
-        await Route(source, target).forward(await source.publish("t", "1", traceparent=TRACES[0]))
-        async with target.group("g").consume("named") as consumer:
-            assert (await anext(consumer)).event.payload == b"1"

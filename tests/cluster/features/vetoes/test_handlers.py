@@ -12,7 +12,6 @@ from tests.harness.waiting import until_sync
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tests.hooks.execution.transactions.partition_owner import WRITE, Owner
 from tremula import JobFailed, TrioClient, open_client, publish
-from tremula.errors import Rejected
 from tremula.testing import Cluster, SimulatedCluster
 
 AMOUNTS = [10, 1000, 15]
@@ -113,14 +112,3 @@ def test_an_older_format_rejects_the_setting_as_its_release_did() -> None:
     """Otherwise the states of a mixed cluster would differ."""
     rejection = Driver(version=13).do("veto.define", RULE)
     assert rejection.detail == 'veto.define: a veto rule has no "covers_handlers"'
-
-
-@pytest.mark.slow
-def test_a_held_upgrade_is_named(tmp_path: Path) -> None:
-    """The error says what to do."""
-    with (
-        running_node(tmp_path, "[cluster]\nhold_entry_version = 13\n") as address,
-        open_client(address) as client,
-        pytest.raises(Rejected, match="cluster upgrade confirm"),
-    ):
-        client.vetoes.set("cap", "true", keys="a", covers_handlers=True)

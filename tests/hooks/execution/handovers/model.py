@@ -46,7 +46,6 @@ class Worker(Member):
         self.identity: int = old.identity if old else number
         name = f"m.{self.identity:020x}-{number}"
         super().__init__(model.cluster, name, model.limits, **policy)
-        self.work.buffer.has_folds = True
         if model.random.random() < 0.5:
             self.become_quick()
         self._enter(old)

@@ -94,7 +94,7 @@ async def test_a_stop_during_a_handover_waits_only_for_running_attempts(clock: M
             fleet.cluster.put(f"k{number}")
         await until(lambda: fleet.running)
         await fleet.start("b")
-        await until(lambda: any(part.releasing for part in a.service.works[0].partitions.values()))
+        await until(lambda: ("b", "group.enter") in fleet.cluster.submitted)
         began = trio.current_time()
         await a.stop()
         assert trio.current_time() - began < 3

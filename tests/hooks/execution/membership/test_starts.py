@@ -113,7 +113,6 @@ async def until_handled(fleet: Fleet, revisions: list[int]) -> None:
 async def test_a_handler_gets_every_retained_event(scope: str, clock: MockClock) -> None:
     """It does not report the earlier gap as a loss."""
     async with running_fleet() as fleet:
-        fleet.cluster.version = VERSION
         kept = publish_around_gap(fleet.cluster)
         fleet.cluster.set_leader("b")
         fleet.add_handler("h", returns_immediately, pattern="orders.*", **SCOPES[scope])

@@ -12,7 +12,6 @@ import trio
 
 from hooks.execution.reading.lookahead import Lookahead
 from hooks.limits import HookLimits
-from hooks.replicated import passed_calls
 from tests.simulation.mutants.mutant import edit
 from tests.tiers import seeds
 from tremula import (
@@ -163,17 +162,6 @@ def test_calls_keep_their_place_where_the_order_of_starts_counts(options: dict[s
         assert not await is_served(client, "other")
 
     Application(**options).run(scenario)
-
-
-def test_calls_wait_while_an_earlier_release_may_take_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its members could not forget their completions."""
-    monkeypatch.setattr(passed_calls, "SINCE", 99)
-
-    async def scenario(cluster: Cluster, client: Any) -> None:
-        await import_events(client)
-        assert not await is_served(client, "other")
-
-    Application().run(scenario)
 
 
 def test_many_calls_leave_few_completions_and_count_once() -> None:

@@ -189,7 +189,6 @@ def test_only_slow_failures_leave_a_slot_free(outcome: Outcome, took_ms: int, sl
 def test_slow_polls_leave_two_thirds_of_the_time_to_other_keys() -> None:
     """Taking turns would give the quick key a tenth of the only slot."""
     work, now_ms, spent_ms = one_partition(concurrency=1), 0, Counter[str]()
-    work.buffer.has_folds = True
     read(work, (1, "polls"), (2, "quick"))
     revisions = count(3)
     while now_ms < 2_000:
@@ -221,7 +220,6 @@ def test_failing_keys_leave_the_processor_to_busy_ones(events_per_ms: int, retri
 def test_keys_that_await_a_commit_stop_the_reader() -> None:
     """A batch that used the client holds its whole partition, so reading on would gain nothing."""
     work = one_partition(batch_max=2, concurrency=1)
-    work.buffer.has_folds = True
     read(work, *((1 + number, str(number)) for number in range(LIMITS.handler_events_max)))
     (batch,) = take_all(work)
     work.end(batch, Succeeded((put("k", b""),), used_client=True), 0, 0.0)
@@ -232,7 +230,6 @@ def test_keys_that_await_a_commit_stop_the_reader() -> None:
 def test_a_batch_is_chosen_among_few_keys() -> None:
     """Its cost does not grow with the keys whose snoozes have ended together."""
     work = one_partition(batch_max=2)
-    work.buffer.has_folds = True
     for revision in range(1, 100):
         read(work, (revision, str(revision)))
         work.end(work.take(0), Postponed(delay_ms=10), 0, 0.0)

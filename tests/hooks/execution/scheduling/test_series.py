@@ -132,16 +132,11 @@ def test_a_policy_that_decides_each_start_prevents_series(options: dict[str, obj
 
 
 @pytest.mark.parametrize(
-    ("sampler", "flags", "with_traces", "followers"),
-    [
-        (DEFAULT_ON, "00", True, 1),
-        (DEFAULT_ON, "00", False, 0),
-        (DEFAULT_ON, "01", True, 0),
-        (ALWAYS_ON, "00", True, 0),
-    ],
+    ("sampler", "flags", "followers"),
+    [(DEFAULT_ON, "00", 1), (DEFAULT_ON, "01", 0), (ALWAYS_ON, "00", 0)],
 )
 def test_a_traced_event_joins_a_series_unless_it_needs_a_span(
-    sampler: Sampler, flags: str, with_traces: bool, followers: int, monkeypatch: pytest.MonkeyPatch
+    sampler: Sampler, flags: str, followers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A sampler may overrule the caller."""
     provider = TracerProvider(sampler, shutdown_on_exit=False)
@@ -151,7 +146,7 @@ def test_a_traced_event_joins_a_series_unless_it_needs_a_span(
     work.offer(to_delivery(write_event(2, "a", traceparent=f"00-{'a' * 32}-{'b' * 16}-{flags}")))
     work.advance(2)
     (head,) = work.take(0)
-    assert len(work.take_following(head, with_traces=with_traces)) == followers
+    assert len(work.take_following(head)) == followers
 
 
 def test_effects_that_the_node_refuses_are_not_overtaken() -> None:

@@ -352,6 +352,7 @@ def test_batch_starts_when_full_or_after_its_wait() -> None:
 def test_batch_does_not_wait_when_the_partition_is_full() -> None:
     """A parked partition starts a partial batch at once, because it cannot read more events."""
     work = one_partition(batch_max=4, batch_wait="1m", max_attempts=10)
+    work.buffer.waiting_max = 0  # it cannot read ahead
     read(work, (1, "a"), (2, "b"), (3, "c"), (4, "d"))
     (batch,) = take_all(work)
     work.end(batch[:1], FAILURE, 0, 0.0)

@@ -27,7 +27,6 @@ from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.api.earlier import Earlier, SeriesState
 from tremula.runtime.api.exceptions import GiveUp
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
-from tremula.values import read_sets
 from tremula.values.rejection import Rejection
 
 GROUP = "hook.h"
@@ -41,10 +40,6 @@ class Cluster(Driver):
         super().__init__(**options)
         self.partitions = partitions
         assert self.do("group.define", GROUP, TOPIC, partitions, "earliest", 0) == 0
-
-    @property
-    def has_transactions(self) -> bool:
-        return self.version >= read_sets.SINCE
 
     @property
     def revision(self) -> int:

@@ -125,20 +125,6 @@ def test_a_refused_event_stays_refused() -> None:
     assert ({refused: "superseded"}, [first]) == (cluster.dead_letters(), committed(cluster))
 
 
-def test_a_series_in_a_cluster_without_transactions() -> None:
-    """The attempt fails, and the rest of its key waits for it until the upgrade is confirmed."""
-    cluster = Cluster(version=12)
-    member = Member(cluster, max_attempts=2)
-    member.become_quick()
-    revisions = [cluster.publish("k", program) for program in (READ_A, WRITE_B, WRITE_B)]
-    member.run_attempts()
-    member.commit()
-    assert committed(cluster) == []
-    cluster.version = 13
-    finish(cluster, [member])
-    assert revisions == committed(cluster)
-
-
 def test_a_failure_is_validated_after_many_conflicts() -> None:
     """The function has read two keys at different times, which a client keeps changing."""
     cluster = Cluster()
@@ -186,7 +172,7 @@ def test_a_false_read_set_harms_only_its_event() -> None:
     assert not any(member.work.transactions.uncommitted._last_reads.values())
 
 
-def test_a_starving_event_bounds_the_completions_after_it() -> None:
+def test_the_completions_after_a_starving_event_are_folded() -> None:
     """Otherwise the cluster would in the end reject every checkpoint of its partition."""
     limits = replace(DEFAULT_LIMITS, completed_ahead_max=4, partition_events_max=4)
     cluster = Cluster()
@@ -199,7 +185,7 @@ def test_a_starving_event_bounds_the_completions_after_it() -> None:
         change(cluster, A)
         member.commit()
         cluster.elapsed_ms += 1_000
-    assert len(committed(cluster)) <= 8
+    assert len(committed(cluster)) == 30
     finish(cluster, [member])
     assert len(committed(cluster)) == 31
 

@@ -91,7 +91,6 @@ class Schedule:
         """Add a member, or restart one."""
         name = self.random.choice("abc")
         self.members[name] = member = Member(self.cluster, name, self.limits, **self.policy)
-        member.work.buffer.has_folds = True
         if self.random.random() < 0.8:
             member.become_quick()
 

@@ -10,7 +10,7 @@ from hooks.control.waiters import Waiters
 from hooks.execution.service import HookService
 from hooks.limits import HookLimits
 from pubsub.consumer_groups import sleeping
-from pubsub.group_state import first_failures, folded_rows, inheritance
+from pubsub.group_state import first_failures, inheritance
 from tests.harness.waiting import until
 from tests.hooks.fake_cluster import FakePort
 from tests.hooks.fleet import running_fleet
@@ -32,7 +32,6 @@ async def test_first_failures_are_forgotten_above_the_floor(autojump_clock: Mock
     """The partition of the waiting key has no other events. That key keeps its row."""
     async with running_fleet(completed_ahead_max=8) as fleet:
         cluster = fleet.cluster
-        cluster.version = folded_rows.SINCE
         cluster._operations[first_failures.OPERATION] = first_failures.record
         fleet.add_handler("h", fails_once, retry_for="1h", partitions=2)
         (node,) = await fleet.start("a")
@@ -62,7 +61,7 @@ class PickyReceiver(Receiver):
 async def test_a_webhook_restarts_after_a_fold(autojump_clock: MockClock) -> None:
     """It sends only the waiting event, and then sleeps and wakes as before."""
     cluster, receiver = MachineCluster(), PickyReceiver()
-    cluster.version, cluster.members = folded_rows.SINCE, [("a", "")]
+    cluster.members = [("a", "")]
     cluster.do("webhook.add", *arguments(partitions=1))
     limits, runners = HookLimits(completed_ahead_max=8), {HandlerType.WEBHOOK: receiver}
 
@@ -105,7 +104,6 @@ async def test_a_waiter_wakes_if_its_completion_is_folded_at_once(
             await trio.sleep_forever()
 
     async with running_fleet(completed_ahead_max=8) as fleet:
-        fleet.cluster.version = folded_rows.SINCE
         fleet.add_handler("h", body, partitions=1)
         (node,) = await fleet.start("a")
         await until(lambda: node.service.works[0].partitions)

@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pubsub.consumer_groups import capacity, checkpoint
+from pubsub.consumer_groups import checkpoint
 from tests.harness.waiting import until
 from tests.hooks.fleet import Fleet, running_fleet
 from tests.hooks.workers.teams import Teams, simulated
@@ -36,7 +36,6 @@ def add_handler(fleet: Fleet, **options: object) -> None:
             return [put("x", b"", expected_revision=1)]
         return [put(str(each.key), str(each.revision)) for each in events]
 
-    fleet.cluster.version = capacity.SINCE
     fleet.add_handler("h", body, pattern="t.*", max_attempts=1, **options)
 
 

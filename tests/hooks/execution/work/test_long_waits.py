@@ -61,7 +61,6 @@ async def misbehaves(context: HookContext) -> None:
 async def test_each_node_lists_the_reasons_of_all(autojump_clock: MockClock) -> None:
     """They are warnings without key names, and cost no log entries while they stay the same."""
     async with running_fleet() as fleet:
-        fleet.cluster.version = long_waits.SINCE
         fleet.add_handler("h", misbehaves, on_failure="block", timeout="30s")
         nodes = await fleet.start("a", "b")
         await until(lambda: all(node.service.works[0].partitions for node in nodes))
@@ -101,7 +100,6 @@ async def test_the_limit_that_stops_the_reader_is_named(autojump_clock: MockCloc
 async def test_an_outage_is_named(autojump_clock: MockClock) -> None:
     """The keys that keep retrying are counted separately."""
     async with running_fleet(**SMALL) as fleet:
-        fleet.cluster.version = long_waits.SINCE
         fleet.add_handler("h", misbehaves, on_failure="block")
         (node,) = await fleet.start("a")
         for number in range(40):
