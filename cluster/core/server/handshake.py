@@ -20,7 +20,7 @@ from cluster.core.server.counters import Counters
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.node import ServedNode
 from tremula import protocol
-from tremula.errors import Malformed, NoLeader, TremulaError, Unauthorized
+from tremula.errors import Malformed, NoLeader, OtherDefinite, TremulaError, Unauthorized
 from tremula.net.dialer import Session
 from tremula.protocol import RESPONSE_BYTES_MAX, SERIES_NAMES, ProtocolViolation, Reader
 from tremula.runtime.tasks.callback_result import await_callback
@@ -52,11 +52,7 @@ class Handshake:
         details = protocol.client_details(greeting)
         if release := _outdated_release(details.get("client")):
             self.counters.add("stranger_greeting")
-            # The only refusal that every release reports at once, instead of trying again.
-            raise Unauthorized(
-                f"this program uses Tremula {release}, and nodes of release {VERSION} need "
-                f"{OLDEST_PEER} or later: upgrade its package tremula or tremula-client"
-            )
+            raise _refuse_release(release, is_gateway=bool(details.get("for_others")))
         # Before the authentication, because a gateway's probe has no credentials.
         if details.get("needs_ready") and self.node.readiness_problem():
             raise NoLeader
@@ -167,6 +163,19 @@ def _outdated_release(client: object) -> str | None:
     pattern = r"tremula-python/(\d{1,3}\.\d{1,3})\b"
     found = re.match(pattern, client) if isinstance(client, str) else None
     return found[1] if found and _numbers(found[1]) < _numbers(OLDEST_PEER) else None
+
+
+def _refuse_release(release: str, *, is_gateway: bool) -> TremulaError:
+    """Return the error with which an outdated program shows the message best.
+
+    Every release reports `Unauthorized` at once, instead of trying again. But a gateway would blame
+    its caller's token, and stay ready.
+    """
+    detail = (
+        f"this program uses Tremula {release}, and nodes of release {VERSION} need {OLDEST_PEER} "
+        "or later: upgrade its package tremula or tremula-client"
+    )
+    return OtherDefinite("outdated_release", detail) if is_gateway else Unauthorized(detail)
 
 
 def _numbers(release: str) -> list[int]:

@@ -41,6 +41,30 @@ async def test_the_greeting_names_the_node() -> None:
         assert details["request_bytes_max"] == port.server.limits.request_bytes_max
 
 
+@pytest.mark.parametrize(
+    ("details", "kind"),
+    [
+        ({"client": "tremula-python/0.8.0"}, "unauthorized"),
+        ({"client": "tremula-python/0.8.0", "for_others": True}, "other_definite"),
+        ({"client": "tremula-python/0.9.0"}, None),
+        ({"client": "tremula-python/0.10.0"}, None),
+        ({"client": "tremula-python/1.0"}, None),
+        ({"client": "tremula-go/0.1"}, None),
+        ({"client": 7}, None),
+    ],
+)
+async def test_only_our_clients_before_0_9_are_refused(
+    details: dict[str, object], kind: str | None
+) -> None:
+    """A gateway gets an error that makes it unready, and not one about its caller's token."""
+    async with served() as port:
+        client = await port.connect()
+        client.send(["tremula", [1], details])
+        _, version, body = await client.receive()
+    assert (None if version else body[1]) == kind
+    assert version or "upgrade its package" in body[2]
+
+
 async def test_write_read_delete() -> None:
     """Each change to a key returns its revision."""
     async with served() as port:
