@@ -1,6 +1,6 @@
 """The loop protection that Raft entries of version 13 apply. Newer ones use `loops`.
 
-Nodes of an older release must reach the same state from those entries, so this must not change.
+Those entries must give the same state as when they were written, so this must not change.
 
 A handler's write can trigger a handler that writes the same key again. The *ancestors* of a write
 are the events in its chain of causes, from the newest. This rule counts each write whose ancestors

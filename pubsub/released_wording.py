@@ -1,10 +1,10 @@
-"""The wording of release 0.2 for messages that become replicated data.
+"""The wording of entry version 9 for messages that become replicated data.
 
 The digest by which nodes compare their states covers only the code of a rejected request, so its
 message can be reworded freely. But the rejection of an effect is stored in a dead letter, a
-schedule or an event, and a few results contain a message. Nodes of 0.2 also apply entries below
-version 10, so there these messages must stay byte for byte. test_released_wording.py pins them, and
-test_released_apply.py those of 0.3.
+schedule or an event, and a few results contain a message. An old log has entries below
+version 10, and there these messages must stay byte for byte. test_released_wording.py pins them,
+and test_released_apply.py those of version 10.
 """
 
 import re

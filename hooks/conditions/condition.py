@@ -124,7 +124,7 @@ def problem(text: str) -> str | None:
 
 
 def load_problem(text: str) -> str | None:
-    """Like `problem`, for an existing rule or filter: accept whatever an earlier release did."""
+    """Like `problem`, for an existing rule or filter: accept whatever may be stored."""
     found = _compiled(text)
     return found.text if isinstance(found, _Invalid) and not found.loads else None
 
@@ -149,7 +149,7 @@ class _Invalid(NamedTuple):
     """Why a condition cannot be compiled."""
 
     text: str
-    loads: bool  # an earlier release accepted it, so a file that has it must still load
+    loads: bool  # it may be in use, so a file that has it must still load
 
 
 def _compiled(text: str) -> Condition | _Invalid:

@@ -45,7 +45,7 @@ class ExpressionError(ValueError):
 
 
 class Unsupported(ExpressionError):
-    """An invalid expression that an earlier release accepted, so it must not stop a file from
+    """An invalid expression that may be in use already, so it must not stop a file from
     loading."""
 
 

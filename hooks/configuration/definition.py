@@ -279,9 +279,8 @@ class HandlerDefinition:
 
     @property
     def registered_type(self) -> HandlerType:
-        """The type in the registered policy. Nodes of the first release know fewer types, so a
-        built-in type is registered as a Python function that they lack. They never see webhooks
-        that are stored in the cluster."""
+        """The type in the registered policy. Stored policies name a built-in type as a Python
+        function, except for the webhooks that are stored in the cluster."""
         if self.is_stored:
             return self.type
         return HandlerType.IN_PROCESS if self.type in BUILT_IN else self.type
@@ -362,7 +361,7 @@ class HandlerDefinition:
         """Return the registered fields as plain values for msgpack and JSON."""
         policy = {key: _plain(getattr(self, key)) for key in _POLICY_KEYS}
         policy["type"] = self.registered_type.value
-        if self.is_stored:  # it must match the policies that earlier releases stored
+        if self.is_stored:  # it must match the policies that are already stored
             del policy["renamed_from"], policy["keys"], policy["max_hops"], policy["on_reset"]
             del policy["overlap"]
             if self.retry_for_ms is None:

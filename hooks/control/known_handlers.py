@@ -1,7 +1,7 @@
 """The handlers that this node knows: those that are registered and those it has code for.
 
 The registered policy applies on every node. A handler may be unregistered if its log entries come
-from an older release or its node has only just started. A node then uses its own definition, or,
+from an older format or its node has only just started. A node then uses its own definition, or,
 for another node's handler, only what the consumer group reveals.
 
 A *policy* is a handler's settings without its code. A `KnownHandler` combines up to three sources:

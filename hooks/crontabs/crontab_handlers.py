@@ -90,7 +90,7 @@ def _handler(entry: CronJob, timeout_ms: int) -> Iterator[str]:
 def is_handler_of(entry: CronJob, definition: Mapping[str, Any]) -> bool:
     """Return whether a handler definition of `hooks.info` runs exactly the command of `entry`.
 
-    The first release wrote its scripts without cron's defaults and without MAILTO.
+    A script that was imported under format 9 lacks cron's defaults and MAILTO.
     """
     variables = {k: v for k, v in entry.environment.items() if k not in ("SHELL", "MAILTO")}
     shell = _shell(entry)

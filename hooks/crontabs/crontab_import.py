@@ -17,7 +17,7 @@ from hooks.schedules.runs import HEADERS
 from tremula import effects
 
 SOURCE_HEADER: Final = "crontab"
-"""The job header that names the imported file. Schedules of earlier releases lack it."""
+"""The job header that names the imported file. A schedule of format 9 lacks it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +34,7 @@ class Imported:
 
     @property
     def digest(self) -> str:
-        """The digest in its job name; empty if an earlier release imported it."""
+        """The digest in its job name; empty for a schedule of format 9."""
         return self.job.partition(".")[2]
 
 

@@ -45,7 +45,7 @@ class TargetFile(NamedTuple):
     is_block: bool = False  # the content is a block inside a shared file
     overwrites: bool = False  # replace the file regardless of who wrote it
     overwrite_hint: str = "set `overwrite = true`"  # how the user sets `overwrites`
-    may_lack_marker: bool = False  # an older release may have written it without a marker file
+    may_lack_marker: bool = False  # an existing file may be ours although it has no marker file
     bytes_max: int = 1 << 22  # the size limit for the existing file
 
 

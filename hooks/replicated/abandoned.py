@@ -42,7 +42,7 @@ _HANDLER: Final = (
     f" instr(g.name || '{NODE_SEPARATOR}', '{NODE_SEPARATOR}') - {len(GROUP_PREFIX) + 1})"
 )
 # A disabled webhook has a row in `group_holds`. Despite its name, `wall_ms` is on the steady clock,
-# except in rows that older releases have written.
+# except in rows that older entries have written.
 _OVERDUE: Final = f"""
 SELECT g.* FROM group_holds AS h CROSS JOIN consumer_groups AS g ON g.id = h.group_id
 WHERE h.wall_ms <= ?

@@ -1,6 +1,6 @@
 """Validate cron expressions, and rewrite cronie's extensions in the syntax of cronsim.
 
-Schedules store the rewritten expression, so nodes and clients of earlier releases can read it.
+Schedules store the rewritten expression, so its readers need only cron's own syntax.
 """
 
 import re

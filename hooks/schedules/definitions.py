@@ -8,7 +8,7 @@ from tremula.values.arguments import is_count
 
 
 def with_marks(definition: dict[str, Any]) -> dict[str, Any]:
-    """Return a definition as it is stored for a client of release 0.5; see `no_defaults`."""
+    """Return a definition whose jobs get no registered options; see `no_defaults`."""
     if validate_operations(definition["effects"]):
         return definition
     effects = [[name, no_defaults.marked(name, args)] for name, args in definition["effects"]]

@@ -3,7 +3,7 @@
 The operations here define, pause, move and remove schedules. Those that fire them are in `runs`.
 
 All times are on the wall clock. `shown_ms` and `local_ms` both mean a slot's local time. A *mark*
-on a job submission exempts it from the defaults that workers register, as clients of 0.5 expect.
+on a job submission exempts it from the defaults that workers register.
 """
 
 from collections.abc import Iterable

@@ -302,7 +302,7 @@ def _parse(apply: Apply, table: Any) -> Rule | str:
     rule = rule_of(table)
     is_too_new = apply.version < COVERS_HANDLERS_SINCE
     if is_too_new and isinstance(rule, Rule) and "covers_handlers" in table:
-        return 'a veto rule has no "covers_handlers"'  # as the members of older releases respond
+        return 'a veto rule has no "covers_handlers"'  # the response in older entries
     return rule
 
 

@@ -78,7 +78,7 @@ class StoredWebhookHandlers:
     def _is_taken(self, name: str) -> bool:
         """Return whether a webhook or an owner has this name, so that a file's handler may not.
 
-        A handler keeps a name that an earlier release has let it register.
+        A handler keeps a name that it has already registered.
         """
         if not name.startswith(WEBHOOK_PREFIX):
             return False

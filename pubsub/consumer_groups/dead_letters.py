@@ -143,7 +143,7 @@ class _Changes:
     def of_dead_letter(self, revision: int, event: Event) -> FailedChange | None:
         """Return the change of a dead letter, if it is tracked or superseded.
 
-        Consumers do not report what they have handled, nor did earlier releases. Their dead letters
+        Consumers do not report what they have handled, nor do older entries. Their dead letters
         are compared with the store instead.
         """
         connection, key = self._apply.connection, event.key

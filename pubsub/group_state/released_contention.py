@@ -1,6 +1,6 @@
 """Transactions as Raft entries of version 14 validate them. Newer ones use `contention`.
 
-Do not change this code: nodes of an older release must reach the same state from those entries.
+Do not change this code: those entries must give the same state as when they were written.
 
 It shares the tables of `contention` and `reservations`, and the queries for a job's delay. There
 are no conflict queues, and a slow function's reservation ends with the first change of its key.

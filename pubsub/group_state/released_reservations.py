@@ -1,6 +1,6 @@
 """Key reservations as Raft entries of version 13 apply them. Newer ones use `reservations`.
 
-Do not change this code: nodes of an older release must reach the same state from those entries.
+Do not change this code: those entries must give the same state as when they were written.
 
 A handler's transaction *conflicts* if a key that it has read changes before it commits. It then
 runs again, and reserves all keys that it has read, without a limit on how often. The transactions

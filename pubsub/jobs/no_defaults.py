@@ -1,4 +1,4 @@
-"""Mark the submissions of release 0.5 and older, which get no options from definitions.
+"""Mark the submissions from before entry version 13, which get no options from definitions.
 
 Those clients leave out an option that `using(expires=None)` has removed, so it looks like a
 submission by name. A definition would restore the option, and the job might never run.

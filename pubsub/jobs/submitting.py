@@ -288,7 +288,7 @@ def _find_duplicate(
 def _find_by_bytes(
     apply: Apply, group_id: int, name: str, payload: bytes, unique_ms: int | None
 ) -> JobRow | None:
-    """Find the duplicate from an earlier client, which derived keys without normalizing JSON."""
+    """Find a stored duplicate whose key was derived without normalizing JSON."""
     if apply.version < EARLIER_KEYS_SINCE:
         return None
     return _find_duplicate(apply, group_id, unique_keys.key_of_bytes(name, payload), unique_ms)

@@ -44,8 +44,8 @@ class HostPolicy:
     def runs_callbacks(self, hooks: LoadedHooks) -> bool:
         """Return whether the nodes run the callbacks.
 
-        By default they do so only for asyncio code. Other tests may have been written for release
-        0.4, whose simulated nodes ran no callbacks.
+        By default they do so only for asyncio code. Other tests may replace what the callbacks
+        would open with fakes.
         """
         if self.callbacks is not None:
             return self.callbacks

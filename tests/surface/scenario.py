@@ -367,7 +367,7 @@ def failures(r: Recorder) -> None:
 
 
 def matched_phrases(r: Recorder) -> None:
-    """Released clients look for these phrases in a node's errors, so they must not be reworded."""
+    """Clients look for these phrases in a node's errors, so they must not be reworded."""
     with tremula.open_client(r.endpoint, options=tremula.ClientOptions(timeout="90s")) as client:
         for request, name, pattern in (
             ("queue.show", "mial", r'; did you mean "mail"\?$'),

@@ -49,7 +49,7 @@ def is_authentic(task: Any, backend: str, queue: str, payload: dict[str, Any]) -
 
 
 def predates_signatures(submitted_ms: int, database: str) -> bool:
-    """Return whether the cluster stored a job before the project migrated from release 0.4."""
+    """Return whether the cluster stored a job before the project's migration to signed calls."""
     with suppress(ImproperlyConfigured), closing(connections[database]) as connection:
         for (app, name), record in MigrationRecorder(connection).applied_migrations().items():
             if app == "tremula" and name.startswith(_FIRST_SIGNING_MIGRATION):

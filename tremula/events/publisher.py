@@ -176,7 +176,7 @@ def _cause(rest: Sequence[Any], without_lease: str, with_lease: str) -> Payload:
 
 
 def _as_catalogued(event: Event) -> Payload:
-    """Map the stored items to the catalogue's fields. Items that older releases lack are null."""
+    """Map the stored items to the catalogue's fields. Items that an older event lacks are null."""
     fields = CATALOGUE[event.topic].fields
     return dict(zip_longest(fields, map(_plain, event.data[: len(fields)])))
 

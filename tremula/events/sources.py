@@ -1,7 +1,7 @@
 """The source of an event: the handler, job or consumer group whose write it is.
 
 A source is `hook:NAME`, `job:QUEUE/NAME` or `group:NAME`. It is the sixth item of an event's stored
-meta, which readers of earlier releases ignore. Apply knows the source of effects. That of a request
+meta, which a reader may ignore. Apply knows the source of effects. That of a request
 is what its client claims, like its causation id, so no permission may depend on it.
 """
 

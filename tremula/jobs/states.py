@@ -32,7 +32,7 @@ STUCK_NOTE: Final = "still running in a call that cannot be interrupted"
 NO_FUNCTION_NOTE: Final = "a worker has no function for"
 NO_TASK_NOTE: Final = "waiting for a worker that has this task"
 NO_FUNCTION_NOTES: Final = (NO_FUNCTION_NOTE, NO_TASK_NOTE)
-"""Likewise, when a worker postpones a job because of its name. Released workers use these words."""
+"""Likewise, when a worker postpones a job because of its name. Workers send these words."""
 DROPPED_RESULT_NOTE: Final = "the result is not kept: "
 """A worker writes this and the reason to a job's log, where `job.wait` finds it."""
 

@@ -32,12 +32,12 @@ def has_derived_form(key: str, name: str) -> bool:
 
 
 def key_of_bytes(name: str, payload: bytes) -> str:
-    """Return the key of the exact bytes, which earlier releases used for JSON too."""
+    """Return the key of the exact bytes, which a stored job may have for JSON too."""
     return f"{name}:{sha256(payload).hexdigest()[:_DIGEST_CHARACTERS]}"
 
 
 def _dumps(value: object) -> str:
-    """Unlike `exact_json.dumps`, raise RecursionError at the same depth as 0.8.
+    """Unlike `exact_json.dumps`, raise RecursionError at the depth that stored keys imply.
 
     That depth decides between two keys, and a retry across the upgrade needs the same one.
     """

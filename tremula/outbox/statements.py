@@ -45,7 +45,7 @@ _FIND_TRIGGER: Final = (
     "SELECT FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid"
     " WHERE tgrelid = to_regclass('tremula_outbox') AND tgname = 'tremula_outbox_notify'"
 )
-PREVENTS_TWO_PHASE: Final = (  # the trigger of version 0.4
+PREVENTS_TWO_PHASE: Final = (  # the trigger of an older table
     f"EXISTS ({_FIND_TRIGGER} AND prosrc = 'BEGIN NOTIFY tremula_outbox; RETURN NULL; END')"
 )
 # True if row-level security may hide rows from this role. It sees all rows only if one permissive

@@ -68,8 +68,7 @@ def job_submit(
     A JSON object or array is hashed as UTF-8 without whitespace or optional escapes, with names
     sorted by code point, and numbers without exponents or trailing fractional zeros. A key from the
     exact bytes also matches. The job gets the other options of its definition, except those that
-    are null or would conflict with the given ones. With `no_defaults`, which nodes add to the
-    options of Python clients up to release 0.5, it gets none."""
+    are null or would conflict with the given ones. With `no_defaults`, it gets none."""
 
 
 @Request(

@@ -350,7 +350,7 @@ def _warn_of_missing_events(policy: HookPolicy) -> None:
 
 
 def _warn(what: str) -> None:
-    """Report a limit without raising it, because tests that passed with 0.6 must keep passing."""
+    """Report a limit without raising it, so that the test can go on."""
     warnings.warn(unsupported(what).detail, stacklevel=1)
 
 

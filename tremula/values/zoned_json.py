@@ -72,7 +72,7 @@ def without_suffixes(body: bytes) -> bytes:
 
 
 def without_escapes(body: bytes) -> bytes:
-    """Return JSON as version 0.5 wrote it, whose checksums are in journals and unique keys."""
+    """Return the form of JSON whose checksums are in journals and unique keys."""
     return re.sub(_SUFFIXED, rb'\1[\2"', body) if _BRACKET_BYTES in body else body
 
 

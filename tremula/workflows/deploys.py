@@ -7,7 +7,7 @@ This module handles five cases:
 
 - `run.patched` tells the code whether the run had passed that point before the deploy.
 - A new wait takes over the entry of a removed wait for the same event or signal.
-- A timeout that release 0.4 did not record happens again.
+- A timeout that a journal of format 11 lacks happens again.
 - A removed wait gives back its signal, so that another wait can receive it.
 - A removed call to a hook is withdrawn, or reported if the hook was first.
 """
@@ -94,7 +94,7 @@ def _can_replace(call: WaitCall, entry: ReplayEntry) -> bool:
 async def repeat_unrecorded_timeout(
     call: JournaledCall, root: object, look_ahead: LookAhead
 ) -> None:
-    """Let a timer interrupt a step before it starts, if one has done so under release 0.4.
+    """Let a timer interrupt a step before it starts, if one has done so under format 11.
 
     That release did not record such a step. The evidence is that the journal continues with a call
     to which the step's success does not lead.

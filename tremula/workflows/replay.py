@@ -102,8 +102,8 @@ class JournalReplay:
             return True
         if entry.fingerprint is not None or not entry.has_ended or not self.recorded:
             return False
-        # An entry without a fingerprint is from release 0.4, which recorded no positions. Its
-        # outcome counts as received if another entry of that release started after it had ended.
+        # An entry without a fingerprint is of format 11, which records no positions. Its
+        # outcome counts as received if another entry of that format started after it had ended.
         legacy = (each for each in reversed(self.recorded) if each.fingerprint is None)
         last = next(legacy, entry)
         return last.number > entry.number and last.started_ms >= (entry.ended_ms or 0)

@@ -435,7 +435,7 @@ def _refuse_in_step() -> None:
 
 
 def _id_of(journal: Journal, name: str) -> Any:
-    """Return a run's id. One that began without an id under release 0.4 keeps None, because the
+    """Return a run's id. One that began without an id under format 11 keeps None, because the
     names and keys in its journal may depend on that."""
     unique_key = journal.begun.unique_key
     recorded = journal.replay.recorded

@@ -47,7 +47,7 @@ def load_passphrase(file: Path | None, *, is_new: bool = False) -> bytes | None:
         passphrase = archive.checked_passphrase(content)
     except ValueError as error:
         if not is_new and content.startswith(archive.BOMS):
-            return content  # release 0.3 accepted a file with nothing but the mark
+            return content  # a backup of format 10 may have only the mark as its passphrase
         raise Failure(f"{file or PASSPHRASE_VARIABLE}: {error}", code=Exit.USAGE) from None
     return passphrase if is_new else content
 

@@ -237,7 +237,7 @@ async def _add(client: TrioClient, step: ImportStep, source: str, writes_handler
 
 
 async def _has_verified_old_handler(client: TrioClient, step: ImportStep) -> bool:
-    """Return whether a line can keep the job name that an earlier release gave it.
+    """Return whether a line can keep its stored job name, which has no digest.
 
     Job names now include a digest of the line. The old name is safe if the node's handler for it
     runs exactly this line. An unchanged crontab then keeps running without new handlers.

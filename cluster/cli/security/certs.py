@@ -207,7 +207,7 @@ async def _revoke(
     names = {each.info.key_id: each.info.name for each in _find_certificates(holder, directory)}
     nodes = [each for each in await _query_members(cli) if each.get("certificate")]
     if not os.path.isfile(holder):  # noqa: ASYNC240 - nothing else is running
-        # Earlier releases kept no copy of what they issued.
+        # The directory may have no copy of what the CA issued.
         in_use = (each for node in nodes for each in (node["certificate"], *node["clients"]))
         names |= {each["key_id"]: holder for each in in_use if each["name"] == holder}
     if not names:

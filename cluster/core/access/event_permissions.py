@@ -116,7 +116,7 @@ def needs_for_submitter(policy: Mapping[str, Any]) -> Needs:
 
 def needs_for_disabled_reason(reason: str | None) -> Needs:
     """Return the needs for reading why a handler is disabled, which may be its last error."""
-    # The prefix is stored data, and the only mark that release 0.2 leaves on such a reason.
+    # The prefix is stored data, and the only mark that entry version 9 leaves on such a reason.
     return ALL_DATA if (reason or "").startswith(FAILED_FOR_LONG) else ()
 
 

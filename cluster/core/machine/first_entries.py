@@ -1,9 +1,9 @@
-"""Apply entries of version 1, which the first release could write right after a cluster was formed.
+"""Apply entries of version 1, which an old log may have right after its cluster was formed.
 
-Its clusters start at version 3. But a node that was killed between creating its state and recording
+Such a log starts at version 3. But a node that was killed between creating its state and recording
 that version wrote version 1 whenever it led before all members had connected. In such an entry some
-operations lack their newest arguments, and operations that are not named here are unknown. No later
-release writes version 1, but these entries may stay in a log for a long time.
+operations lack their newest arguments, and operations that are not named here are unknown. No node
+writes operations in version 1 today, but these entries may stay in a log for a long time.
 
 `version_1_operations` derives the old operations from the current ones. Each wrapper replaces an
 argument that version 1 did not accept with None, so that the current function rejects it too. The

@@ -59,7 +59,7 @@ SELECT_WITHOUT_VALUE: Final = f"SELECT {STORED_COLUMNS} FROM kv WHERE key = ?"
 class KeyRow(NamedTuple):
     """A key as readers see it. `value` is None if only keys were requested.
 
-    Only the row of a leased key has a seventh item, as on the wire: released clients require six.
+    Only the row of a leased key has a seventh item, as on the wire: clients may require six.
     """
 
     key: str

@@ -481,7 +481,7 @@ class Machine:
         operation = self._registry.get(name)
         if operation is None:
             detail = f'there is no operation "{name[:64]}"'
-            # Sessions store this text in older entries, so it must be that of release 0.3 there.
+            # Sessions store this text in older entries, so it must stay as in version 10 there.
             newest = VERSION if self._apply.version >= SEPARATE_SINCE else SEPARATE_SINCE - 1
             if name in self._registries[newest]:
                 detail += " until all members of the cluster are upgraded"

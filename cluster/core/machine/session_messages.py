@@ -26,7 +26,7 @@ CREATE TABLE IF NOT EXISTS session_messages(
 SEPARATE_SINCE: Final = 11
 """The entry version from which messages are stored here, and not among the results."""
 MOVED_SINCE: Final = 15
-"""The entry version from which an upgrade moves the messages of release 0.2 here."""
+"""The entry version from which an upgrade moves the messages of format 9 here."""
 
 _MESSAGE_CHARACTERS_MAX: Final = 1_000  # bounds this table, as its bytes count towards no limit
 _DATA_CODES: Final = (VETOED, QuotaExceeded.kind)

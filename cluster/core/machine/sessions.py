@@ -107,7 +107,7 @@ class _Window:
     )
 
     def __init__(self, touched_ms: int, floor: int, owner: str | None) -> None:
-        self.owner = owner  # None: opened by an older release, and usable by any caller
+        self.owner = owner  # None: opened by an older entry, and usable by any caller
         self.touched_ms = touched_ms
         self.floor = floor
         self.newest = floor

@@ -17,7 +17,7 @@ SERVED_MIN: Final = 16
 Only apply knows older ones. A peer that does not support it is refused.
 """
 VERSION_MIN: Final = 3
-"""The version at which clusters of the first release start.
+"""The version at which the oldest logs start.
 
 Version 1 appears in the headers of entries without operations, and in those of `first_entries.py`.
 There is no version 2.

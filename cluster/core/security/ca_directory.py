@@ -128,7 +128,7 @@ class CaDirectory:
             self.signer, file.path, public_key, name=info.name, kind=HolderKind(info.kind),
             hosts=hosts or info.hosts, now=now, not_after=not_after,
         )  # fmt: skip
-        certs.record(self.path, file.certificate)  # earlier releases kept no record
+        certs.record(self.path, file.certificate)  # the directory may lack its record
         certs.record(self.path, renewed)
         contents = {file.path.with_suffix(".key"): certs.key_pem(key)} if key else {}
         # The file may also hold the key or a chain.

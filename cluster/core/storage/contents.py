@@ -153,7 +153,7 @@ def trees(connection: apsw.Connection, first: str = "") -> Iterator[Tree]:
     ).fetchall()
     omitted = LOCAL_TABLES
     if state.entry_version(connection) < REWORDED_SINCE:
-        omitted |= {"session_results"}  # they contain messages, and 0.2 has other ones
+        omitted |= {"session_results"}  # they contain messages, and format 9 has other ones
     for kind, name, table, sql in schema:
         # An old file may have tables and indexes that this release no longer creates.
         if table in omitted or (name if sql else table) not in _created_names():

@@ -334,7 +334,7 @@ def _read_identity(path: Path) -> DirectoryIdentity | None:
             raise DataDirError(
                 f"{path} has format {values['format']!r}, this version reads {FORMAT}"
             )
-        check = values.pop("check", None)  # releases before 0.6 wrote none
+        check = values.pop("check", None)  # a file from before format 13 has none
         if check is not None and check != _checksum(values):
             raise ValueError("its checksum does not match")
         return DirectoryIdentity(

@@ -1,6 +1,6 @@
 """The runbook that explains each check of `cluster doctor`.
 
-The command and the gateway add it to a finding, because released clients reject a node's finding
+The command and the gateway add it to a finding, because clients reject a node's finding
 with an additional field.
 """
 

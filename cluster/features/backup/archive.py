@@ -1,4 +1,4 @@
-"""The backup file (docs/reference/backup-format.md). It is a released format.
+"""The backup file (docs/reference/backup-format.md). Its format must not change.
 
     tremula-backup 1\\n     the format version
     {...}\\n                the manifest, as one line of JSON
@@ -212,7 +212,7 @@ def _without_line_break(content: bytes) -> bytes:
 
 
 def _candidates(content: bytes) -> list[bytes]:
-    """Return the passphrases to try. Up to release 0.3, a file's byte-order mark and encoding were
+    """Return the passphrases to try. Up to format 10, a file's byte-order mark and encoding are
     part of the passphrase, and an editor may have removed the mark since."""
     passphrase = _passphrase_in(content)
     return [

@@ -47,7 +47,7 @@ class JobOrigin(NamedTuple):
     revision: int | None = None
     topic: str | None = None  # None if retention had already removed the event
     key: str | None = None
-    # The event is a guess, for a run of release 0.4, which stored no origins (released_origins.py).
+    # The event is a guess, for a run of format 11, which has no origins (released_origins.py).
     is_presumed: bool = False
 
     @property

@@ -1,6 +1,6 @@
 """Reconstruct the origins of jobs from before entry version 12.
 
-A job's *origin* is the event or the parent run that started it (origin_table.py). Release 0.4 did
+A job's *origin* is the event or the parent run that started it (origin_table.py). Format 11 does
 not store it, so it is inferred from this evidence, best first:
 
 - The parent's journal lists the job as a child.
@@ -137,7 +137,7 @@ def _of_header(
 def _of_restarted_run(connection: apsw.Connection, run_id: int, cause: int, hops: int) -> JobOrigin:
     """Guess the origin of a run that has lost its headers, from its cause and its id.
 
-    In release 0.4, a run that an event started always has an id (`unique_key`), and a child never
+    In format 11, a run that an event started always has an id (`unique_key`), and a child never
     has one. A guess that contradicts this is dropped.
     """
     unique_key = connection.execute("SELECT unique_key FROM jobs WHERE id = ?", (run_id,)).get

@@ -38,7 +38,7 @@ class Fatal(IntEnum):
     """Whether the failure of an entry has ended its run."""
 
     NO = 0
-    UNSPECIFIED = 1  # a worker of release 0.4 does not say whether it was compensated
+    UNSPECIFIED = 1  # the worker did not say whether it was compensated
     REPEATABLE = 2
     COMPENSATED = 3
 

@@ -53,7 +53,7 @@ def test_a_valid_payload_passes() -> None:
 
 
 def test_a_payload_may_be_as_deep_as_the_parser_allows() -> None:
-    """As in 0.8, Tremula has no limit of its own for parts that the schema does not describe."""
+    """Tremula has no limit of its own for parts that the schema does not describe."""
     assert validate(PRICE, b'{"price": 1, "more": %b}' % (b"[" * 2_000 + b"]" * 2_000)) is True
 
 

@@ -41,8 +41,8 @@ def _import(schedules: Schedules, *lines: str, source: str = "/crontab") -> Impo
 @pytest.mark.slow
 @given(st.lists(st.lists(st.sampled_from(LINES), max_size=7), min_size=2, max_size=5))
 def test_job_name_never_maps_to_two_commands(versions: list[list[str]]) -> None:
-    """No job name is reused for another command, even after an import that used the positional job
-    names of earlier releases."""
+    """No job name is reused for another command, even after an import that used positional job
+    names."""
     schedules: Schedules = {}
     commands: dict[str, set[str]] = {}  # by job name, in every handlers file ever written
     for entry in read_crontab("\n".join(versions[0])).entries:

@@ -108,7 +108,7 @@ def test_a_hook_that_cannot_be_found_is_reported(tmp_path: Path, text: str) -> N
 
 
 def test_a_nameless_stacked_hook_does_not_stop_a_node(tmp_path: Path) -> None:
-    """Release 0.5 started with it, but not with two functions of one name."""
+    """A node starts with it, but not with two functions of one name."""
     stacked = load(tmp_path / "a", {"m.py": "@hook('refunds.*')\n" + ORDERS})
     assert stacked.problems
     assert not stacked.fatal
@@ -151,7 +151,7 @@ def test_a_namesake_on_another_node_waits_until_the_handler_is_gone(tmp_path: Pa
 
 @pytest.mark.parametrize("option", ["scope='node'", "execution_mode='job'"])
 def test_a_deploy_that_leaves_a_backlog_behind_is_reported(tmp_path: Path, option: str) -> None:
-    """Entries of release 0.5 have no transitions."""
+    """Entries of version 12 have no transitions."""
     driver = Driver(version=12)
     runs(driver, "a", load(tmp_path / "a", {"m.py": ORDERS.replace("*'", f"*', {option}")}))
     runs(driver, "a", load(tmp_path / "b", {"m.py": ORDERS}))

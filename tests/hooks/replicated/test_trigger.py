@@ -95,14 +95,14 @@ def test_conditions_treat_triggered_and_published_events_alike(text: str) -> Non
 
 
 def test_keyless_trigger_is_partitioned_by_the_trigger_topic() -> None:
-    """A trigger without a key is ordered by the topic it is logged under, as on older nodes."""
+    """A trigger without a key is ordered by the topic it is logged under."""
     _, triggered = published_and_triggered(None, b"", None)
     assert triggered.order_key == TRIGGER_TOPIC
     assert published_and_triggered("k", b"", None)[1].order_key == "k"
 
 
 def test_trigger_logged_by_an_older_release_is_readable() -> None:
-    """A trigger from an older release, which stored JSON for every topic, is still delivered."""
+    """A trigger of an older format, which has JSON for every topic, is still delivered."""
     data = (b'{"total": 5}', "application/json", {TRIGGER_HEADER: "orders.created"})
     event = Event(7, TRIGGER_TOPIC, "k", data, None, None, None, 0, None, 0, 5, 0, 30)
     payload = to_delivery(event).payload()

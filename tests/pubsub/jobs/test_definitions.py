@@ -169,7 +169,7 @@ def test_a_worker_leases_only_what_its_functions_can_run() -> None:
     assert queue.claim(4, "a") == []
     queue.settle(jobs[0], "ack", worker="a")
     assert queue.claim(4, "a") == [jobs[2]]
-    assert queue.claim(4) == jobs[3:7]  # as a worker of an earlier release
+    assert queue.claim(4) == jobs[3:7]  # as a worker that registers nothing
 
 
 def test_the_held_jobs_of_a_function_keep_their_turns() -> None:

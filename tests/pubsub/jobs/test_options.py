@@ -42,7 +42,7 @@ def test_the_default_backoff_has_jitter() -> None:
 
 @pytest.mark.parametrize("version", [11, 12])
 def test_a_given_list_stays_exact_until_it_is_reset(version: int) -> None:
-    """The list stays exact even if it equals the default, or if an earlier release stored it."""
+    """The list stays exact even if it equals the default, or if an older entry stored it."""
     queue = Queue(version, backoff_ms=DEFAULT_MS)
     queue.driver.version = 12
     assert retry_delays(queue) == DEFAULT_MS

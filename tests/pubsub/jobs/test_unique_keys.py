@@ -58,7 +58,7 @@ def test_a_job_of_an_earlier_client_is_still_a_duplicate(version: int, is_found:
 def test_a_deep_payload_keeps_the_key_of_0_8(excess: int, leaf: bytes, is_normalized: bool) -> None:
     """Otherwise a retry across the upgrade would create a second job.
 
-    0.8 wrote a fraction with two frames per level and three more, or else hashed the bytes.
+    Stored keys allow a fraction two frames per level and three more, or else hash the bytes.
     """
     levels = (sys.getrecursionlimit() - len(inspect.stack(0)) - 3) // 2 + excess
     payload = b"[ " * levels + leaf + b"]" * levels

@@ -74,7 +74,7 @@ def test_codes_never_change() -> None:
 
 
 def test_stored_form_is_golden() -> None:
-    """A stored event has the same bytes as in every earlier release."""
+    """A stored event has the same bytes in every format."""
     apply = make_apply()
     apply.emit(1, "k", [b"v", 42, 1, 0, None], ["ann", 7])
     apply.emit("orders.created", None, [b"", "text/plain", {"a": "b"}], None)

@@ -80,7 +80,7 @@ def test_a_function_gets_only_the_whole_list(team: Any) -> None:
     found = rewrite(tagged(*names), team(lambda all: by_name(recorder.lowered(all))))
     assert found["members"] == tagged(*sorted(map(str.lower, names)))["members"]
     assert set(recorder.sizes) == {200}
-    assert len(recorder.sizes) <= 4  # as in 0.7
+    assert len(recorder.sizes) <= 4
 
 
 @pytest.mark.parametrize("team", [model, dataclass])

@@ -39,7 +39,7 @@ class CallDetails(NamedTuple):
     is_cancellable: Annotated[bool, Doc("Its branch has not received the run's cancellation.")]
     receipts: Receipts
     retry_after_cleanup: Annotated[
-        bool, Doc("The run records a `false`. With `swallowed`, since entry version 16.")
+        bool, Doc("The run records a `false`. It goes with `swallowed`.")
     ] = True
     swallowed: Annotated[
         list[Count], Doc("The numbers of the entries whose `swallowed_at` is this entry.")
@@ -71,16 +71,12 @@ class Begun(NamedTuple):
     restarts: int
     is_cancelled: Annotated[bool, Doc("Whether the next entry will be cancelled.")]
     submitted_ms: Time
-    origin: Annotated[int | None, Doc("The event that started it. Since entry version 12.")] = None
-    has_timers: Annotated[
-        bool, Doc("Whether a sleep named `#timer ...` is a timer. Since entry version 13.")
-    ] = False
-    has_all_steps: Annotated[
-        bool, Doc("Whether every step that was started is recorded. Since entry version 15.")
-    ] = False
-    has_cleanups: Annotated[
-        bool, Doc("Whether `workflow.cleanup` and `workflow.tag` exist. Since entry version 16.")
-    ] = False
+    origin: Annotated[int | None, Doc("The event that started it.")] = None
+    has_timers: Annotated[bool, Doc("Whether a sleep named `#timer ...` is a timer.")] = False
+    has_all_steps: Annotated[bool, Doc("Whether every step that was started is recorded.")] = False
+    has_cleanups: Annotated[bool, Doc("Whether `workflow.cleanup` and `workflow.tag` exist.")] = (
+        False
+    )
 
 
 class StepFailure(TypedDict):
@@ -138,7 +134,9 @@ class JournalEntry(TypedDict):
     revision: Annotated[int | None, Doc("Of the log at a step, or up to which a wait has read it.")]
     children: ChildCounts | None
     call: Annotated[RunCall | None, Doc("Null without the grant `topics.call` for its topic.")]
-    fingerprint: Annotated[int | None, Doc("A checksum of the arguments. Null from release 0.4.")]
+    fingerprint: Annotated[
+        int | None, Doc("A checksum of the arguments. Null in a journal of format 11.")
+    ]
     is_in_branch: Annotated[bool, Doc("Whether a task that the function started has awaited it.")]
     position: Annotated[int | None, Doc("The order in which the function received the outcomes.")]
     interrupted_after_ms: Annotated[int | None, Doc("Counted from the start of the job's attempt.")]

@@ -53,7 +53,7 @@ class SourceProblem(NamedTuple):
     name: str
     text: str
     suggestion: str | None = None
-    is_tolerated: bool = False  # a decorator that release 0.5 ignored, so a node must still start
+    is_tolerated: bool = False  # a decorator without effect, with which a node still starts
 
 
 class FoundCode(NamedTuple):

@@ -28,9 +28,7 @@ class Site(ABC):
     modules: Sequence[str] = ()  # whose packages are the user's code, even if they are installed
     details: object = None  # what the supervisor learns about the code, besides its handlers
     adopts_orphans = True  # unless the supervisor does
-    fails_late_jobs = (
-        False  # async ones that return after their timeout; released nodes accept them
-    )
+    fails_late_jobs = False  # async ones that return after their timeout; nodes accept them
     outcome_bytes_max = FRAME_BYTES_MAX // 2
     callback_s_max: float | None = None
     """With a limit, a failed start-up callback holds the handlers, and is retried."""

@@ -187,7 +187,7 @@ async def test_changed_only_also_compares_the_expiry(autojump_clock: object) -> 
 
 
 def test_record_identity_is_stable_across_releases() -> None:
-    """The bytes hashed for the progress file are stable, so an older release's import can
+    """The bytes hashed for the progress file are stable, so an interrupted import can
     resume."""
     assert Record(7, "é", b"xy", 5).identity == b"2 2 5 " + "éxy".encode()
     assert Record(7, "a", b"").identity == b"1 0 -1 a"

@@ -180,6 +180,6 @@ def test_an_update_changes_only_the_named_fields(endpoint: str) -> None:
         for table, replace in (({"A": 1}, []), ({"A": "1"}, ["header"]), ({"Host": "a"}, [])):
             with pytest.raises(Malformed):
                 client.webhooks.update("o", {"headers": table}, replace=replace)
-        for name in "AB":  # as the gateway and released clients send it
+        for name in "AB":  # as the gateway sends it
             found = client.request("webhook.update", ["o", {"headers": {name: "1"}}, None])
     assert found["definition"]["headers"] == {"A": "1", "B": "1"}

@@ -25,7 +25,7 @@ def _await_cancellation(client: Any, queue: str, job_id: int) -> None:
 def test_the_children_of_a_dead_run_are_named_and_a_flag_cancels_them(
     endpoint: str, client: Any, noun: str
 ) -> None:
-    """The count and the exit status stay as in release 0.8, and the run stays dead."""
+    """The count and the exit status do not change, and the run stays dead."""
     run, child = dead_run(client.request, "orders", "pay")
     command = (noun, "cancel", "orders", str(run))
     plain = run_at(endpoint, *command)

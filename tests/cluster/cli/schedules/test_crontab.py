@@ -46,7 +46,7 @@ def test_deleting_a_line_removes_its_schedule_and_its_waiting_job(tmp_path: Path
 
 @pytest.mark.slow
 def test_an_old_job_name_is_kept_only_if_its_handler_runs_the_line(tmp_path: Path) -> None:
-    """Earlier releases named jobs by position, and the node still has those handlers."""
+    """The stored jobs are named by position, and the node still has those handlers."""
     crontab = f"HOME={tmp_path}\n0 3 1 1 * touch a\nWHO=ann\n0 4 1 1 * touch $WHO\n"
     entries = read_crontab(crontab).entries
     handlers = handlers_text(entries, 30_000)

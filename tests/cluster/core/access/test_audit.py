@@ -86,7 +86,7 @@ def test_no_ops_and_ordinary_writes_are_not_audited() -> None:
 
 
 def test_older_entries_are_not_audited() -> None:
-    """Entries that predate auditing emit no audit events, so older releases reach the same
+    """Entries that predate auditing emit no audit events, so an old log gives the same
     state."""
     driver = Driver()
     payloads = [

@@ -28,7 +28,7 @@ def written(driver: Driver, key: str, value: bytes = VALUE) -> tuple[Any, ...]:
 
 
 def test_event_has_the_full_value_without_rules() -> None:
-    """Without capture rules, an event has the full value in the format of earlier releases."""
+    """Without capture rules, an event has the full value and no further item."""
     assert written(Driver(), "k") == (VALUE, 1, 1, 0, None)
 
 
@@ -198,7 +198,7 @@ def test_invalid_seed_has_no_effect(rules: Any) -> None:
 
 
 def test_older_entries_cannot_set_rules() -> None:
-    """`capture.set` is an unknown operation in entries from an older release."""
+    """`capture.set` is an unknown operation in entries of an older version."""
     driver = Driver()
     packed = operations.pack(0, 0, "capture.set", ["s/", "none"])
     (result,) = driver.apply(bytes((REGULAR,)) + operations.seal([packed], 1, 1, 1)).results

@@ -309,7 +309,7 @@ async def test_a_malformed_series_closes_the_connection(args: list[Any], meta: A
 
 
 async def test_requests_are_resubmitted_singly_if_each_is_unknown() -> None:
-    """A leader running the first release may write a version 1 entry, which has no `each`."""
+    """A leader may write a version 1 entry, which has no `each`."""
     async with served() as port:
         client = await port.open()
         assert await client.request(1, "session.open") == [OK, 1]

@@ -1,4 +1,4 @@
-"""Tests for version 1 entries, which the first release wrote just after it started."""
+"""Tests for version 1 entries, which an old log may have at its start."""
 
 from typing import Any, Final
 
@@ -38,7 +38,7 @@ DIGEST: Final = "ae04d30c08fda423009ba20cd028936c0ccedcb557598814ca0658626dc8269
 
 
 def test_version_1_entries_apply_as_in_the_first_release() -> None:
-    """Version 1 entries produce the same results and state digest as in the first release."""
+    """Version 1 entries produce the same results and state digest as when they were written."""
     driver = Driver()
     for name, args, expected_code in WRITTEN:
         payload = operations.pack(0, 0, name, args)

@@ -123,7 +123,7 @@ def expire_key(driver: Driver) -> None:
 
 @pytest.mark.parametrize(("version", "resent"), [(12, 2), (13, 1)])
 def test_a_repetition_is_resent_after_its_key_has_expired(version: int, resent: int) -> None:
-    """Entries of version 12 must still apply it a second time, as release 0.5 did."""
+    """Entries of version 12 must still apply it a second time."""
     driver = Driver(version=version)
     client = driver.do("session.open", actor="ann")
     first, repetition = (in_session(client, seq, "put", "k", b"") for seq in (1, 2))

@@ -57,7 +57,7 @@ def test_the_first_token_is_created_only_once() -> None:
 
 
 def test_an_older_entry_version_refuses_the_token() -> None:
-    """Release 0.3 would not apply such an operation either."""
+    """Such an operation does not apply in entry version 10 either."""
     driver = Driver(version=10)
     result = driver.do(OPERATION, *SETTINGS, TOKEN_HASH)
     assert (result.code, list(access.scan(driver.connection))) == ("malformed", [])

@@ -198,7 +198,7 @@ def test_state_from_before_the_first_release_is_unsupported(tmp_path: Path, olde
 
 
 def test_version_1_state_is_upgraded_on_open(tmp_path: Path) -> None:
-    """Opening rebuilds the topic table if the first release was killed before recording its
+    """Opening rebuilds the topic table if an old state's node was killed before recording its
     version."""
     driver = Driver(tmp_path / "state.db")
     revisions = [driver.do("publish", topic, None, b"") for topic in ("a", "b", "a")]

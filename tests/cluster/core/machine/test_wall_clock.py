@@ -72,7 +72,7 @@ def test_absolute_time_is_met_after_the_clock_is_set_back() -> None:
 
 
 def test_an_older_entry_keeps_its_meaning() -> None:
-    """Older entries store absolute times as older releases do, and cannot correct the clock."""
+    """Older entries store absolute times, and cannot correct the clock."""
     driver = Driver()
     due = driver.wall_ms + 9
     later = operations.pack(0, 0, "publish_later", ["t", None, b"", None, None, None, None, due])

@@ -85,7 +85,7 @@ def test_a_failed_start_prints_one_line(
 
 @pytest.mark.slow
 def test_an_address_that_is_not_there_yet_is_no_configuration_error(tmp_path: Path) -> None:
-    """The exit code is 1, after which the units of earlier releases restart the node too."""
+    """The exit code is 1, after which every systemd unit restarts the node."""
     text = FILE.format(data_dir="data", http="192.0.2.1:3")  # reserved for documentation
     started = _start(tmp_path, text.replace("[listen]", "[tls]\ninsecure = true\n[listen]"))
     assert started.returncode == 1

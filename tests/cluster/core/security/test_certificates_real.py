@@ -45,7 +45,7 @@ async def test_a_revocation_reaches_every_port(tmp_path: Path) -> None:
     run("certs", "issue", "ann", "--client", "--dir", str(at))
     ann = client_context(at / "ca.crt", at / "ann.crt", at / "ann.key")
     for record in [at / "ann.crt", *(at / "issued").iterdir()]:
-        record.unlink()  # as if an earlier release had issued it, and ann had taken her files
+        record.unlink()  # as if the CA had kept no copy, and ann had taken her files
     revoke_ann = partial(cli, cluster, "certs", "revoke", "ann", "--dir", str(at))
     cluster.initial_members = ("a", "c")  # the harness cannot probe b over TLS
     await cluster.nodes["b"].start()

@@ -28,7 +28,7 @@ def node(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     run("certs", "init", str(tmp_path))
     run("certs", "issue", "a", "--host", "192.0.2.1", "--dir", str(tmp_path))
     run("certs", "issue", "admin", "--client", "--dir", str(tmp_path))
-    shutil.rmtree(tmp_path / certs.ISSUED)  # as an earlier release left it
+    shutil.rmtree(tmp_path / certs.ISSUED)  # a directory may have no copies
     return tmp_path / "a.crt"
 
 

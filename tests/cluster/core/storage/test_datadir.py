@@ -259,7 +259,7 @@ def test_corrupt_identity_stops_the_node(member: Directories, text: str) -> None
 
 
 def test_a_flipped_bit_never_changes_the_identity(member: Directories) -> None:
-    """Most such files are valid JSON. One without a checksum is from an earlier release."""
+    """Most such files are valid JSON. One without a checksum is of an older format."""
     expected, path = member().identity, member.path / IDENTITY
     data = path.read_bytes()
     for at in range(len(data)):

@@ -86,7 +86,7 @@ def test_a_bad_passphrase_leaves_no_file(tmp_path: Path, passphrase: bytes | Non
 def test_a_byte_order_mark_is_no_part_of_a_passphrase(
     encoding: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Release 0.3 used the file's bytes, and its backups still open with that file."""
+    """A backup of format 10 uses the file's bytes, and opens with that file."""
     monkeypatch.setattr(
         archive, "_derive_key", lambda *parts: hashlib.sha256(b"".join(parts)).digest()
     )

@@ -241,7 +241,7 @@ def test_larger_values_need_entry_version_10(version: int, limit: int) -> None:
 
 @pytest.mark.parametrize(("version", "audited"), [(13, 1), (14, 0)])
 def test_an_earlier_put_is_not_a_change_of_the_next_operation(version: int, audited: int) -> None:
-    """A move of no jobs is not audited. Older entries keep the outcome that they had in 0.6."""
+    """A move of no jobs is not audited. Older entries keep their outcome."""
     driver = Driver(version=version)
     driver.do("etcd.declare", "n1", URL)
     job_id, _ = driver.do("job.submit", "one", "any", b"")

@@ -209,7 +209,7 @@ def test_the_count_limit_takes_the_oldest_and_frees_no_id(
 
 
 def test_the_count_limit_spares_what_is_promised(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A day of jobs must not cost an older run the result that 0.8 would keep."""
+    """A day of jobs must not cost an older run the result that its queue has promised."""
     monkeypatch.setattr(trimming, "JOBS_FINISHED_MAX", 2)
     cluster = Cluster()
     job_ids = [cluster.run("42"), cluster.job()]

@@ -151,7 +151,7 @@ def test_generated_ids_are_large_and_never_repeat(driver: Driver) -> None:
 
 
 def test_older_entries_have_no_leases() -> None:
-    """They are rejected as the older release rejects them."""
+    """They are rejected as they were when such entries were written."""
     driver = Driver(version=9)
     assert "until all members of the cluster are upgraded" in driver.do("lease.grant", 500).detail
     assert driver.do(*leased("a", None)).code == "malformed"

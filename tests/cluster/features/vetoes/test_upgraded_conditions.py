@@ -92,7 +92,7 @@ def test_unsupported_condition_stays_but_cannot_be_added(monkeypatch: pytest.Mon
 
 
 def test_file_with_unsupported_conditions_loads_with_warnings(tmp_path: Path) -> None:
-    """A handler and a rule that an earlier release loaded cause warnings, not problems."""
+    """A handler and a rule that are in use already cause warnings, not problems."""
     (path := tmp_path / "hooks.toml").write_text(
         f"[[hooks.veto]]\nname = 'ttl'\nkeys = 'a'\nrequire = '{UNSUPPORTED}'\n"
         "[[hooks.handlers]]\nname = 'run'\npattern = 'a'\ntype = 'shell'\ncommand = ['true']\n"

@@ -51,7 +51,7 @@ async def test_lists_and_metrics_stay_complete(
             assert everything[-1] in await names(row.name, search=everything[-1].upper())
             assert await names(row.name, search="%") == []
         assert await names("webhook.list", search="SHOP.HOOK") == ["ep_shop", "ep_shop--was"]
-        # Released clients send the level right after the arguments that they know.
+        # A client may send the level right after the arguments that they know.
         assert await admin.do("webhook.list", "local")
         assert await admin.do("token.list", "", "local")
         assert await admin.do("group.list", "", 1, "local")

@@ -236,7 +236,7 @@ def test_an_interrupted_wait_gives_its_signal_back() -> None:
 
 @pytest.mark.parametrize("version", [14, operations.VERSION])
 def test_an_optional_signal_is_dropped_only_without_a_run(version: int) -> None:
-    """The write beside it commits. An older cluster refuses both."""
+    """The write beside it commits. An older entry refuses both."""
     driver = Driver(version=version)
     run = Worker(driver)
 

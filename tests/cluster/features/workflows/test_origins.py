@@ -1,4 +1,4 @@
-"""The origins of runs in the state machine: forgery, release 0.4's runs, and erasure."""
+"""The origins of runs in the state machine: forgery, runs of format 11, and erasure."""
 
 from typing import Any
 

@@ -39,5 +39,5 @@ def test_a_stale_attempt_adds_no_tag() -> None:
 
 
 def test_a_released_entry_version_has_no_such_operation() -> None:
-    """A node of 0.8 could not apply it."""
+    """Entry version 15 does not have it."""
     assert Worker(Driver(version=15)).do("tag", ["a"]).code == "unknown_operation"

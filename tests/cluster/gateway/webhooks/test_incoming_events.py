@@ -11,7 +11,7 @@ from tremula.effects import publish, put
 pytestmark = pytest.mark.idle_clock
 
 REMEMBERED = "tremula/received/7461096c46049c07942674edb046d819c2779b60b97ed3394f89ed1cebba9f36"
-"""The key in which earlier releases record delivery 17 of /hooks/shop."""
+"""The key in which an older state records delivery 17 of /hooks/shop."""
 
 
 async def test_duplicate_deliveries_at_two_nodes_are_one_event() -> None:

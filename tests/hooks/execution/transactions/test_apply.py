@@ -160,7 +160,7 @@ def test_a_malformed_read_set_is_a_dead_letter(arguments: list[Any]) -> None:
 
 
 def test_entry_version_12_has_no_chains() -> None:
-    """Nodes of the previous release reject them too."""
+    """They were rejected when such entries were written."""
     owner = Owner(version=12)
     assert owner.checkpoint({owner.sent[0]: [CURRENT, WRITE]}) == "malformed"
     assert owner.read_key("total").value == b"1"

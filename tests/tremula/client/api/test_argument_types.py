@@ -44,7 +44,7 @@ async def test_a_client_raises_malformed(wrong: object) -> None:
 
 
 async def test_an_unknown_option_of_a_request_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """Released programs may pass one, so it is not refused."""
+    """Programs may pass one, so it is not refused."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.emit("t", 1, expected_last_revision=7)
     assert "expected_last_revision" in caplog.text

@@ -195,7 +195,7 @@ def test_the_annotation_may_ask_for_another_class(value: Any, hint: Any, expecte
 
 
 def test_a_time_has_a_suffix_only_if_it_needs_one() -> None:
-    """Other languages parse the plain form, and version 0.4 stored only that."""
+    """Other languages parse the plain form, and stored values may have only that."""
     in_utc = REPEATED.astimezone(ZoneInfo("UTC"))
     assert encode_as(in_utc, datetime) == "2027-10-31T00:30:00+00:00"
     assert encode_as(REPEATED, datetime) == "2027-10-31T02:30:00+02:00[Europe/Paris]"

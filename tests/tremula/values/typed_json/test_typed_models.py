@@ -169,7 +169,7 @@ def test_derived_attributes_are_not_compared() -> None:
 
 
 def test_the_stored_form_is_that_of_version_0_4() -> None:
-    """Version 0.4 read this data back as 0."""
+    """It must not be read back as 0."""
     assert encode(RETRY) == {"retryAfter": 30}
     assert decode({"retryAfter": 30}, Retry) == RETRY
     assert decode({"retryAfter": 30}, Cat | Retry) == RETRY

@@ -51,7 +51,7 @@ def test_tickets_are_limited_and_expired_ones_are_deleted(monkeypatch: pytest.Mo
 
 
 def test_older_entries_do_not_know_tickets() -> None:
-    """A cluster with a member of the previous release stores none."""
+    """An entry of an older version stores none."""
     assert isinstance(store(Driver(version=9), LATER_MS), Rejection)
 
 

@@ -36,7 +36,7 @@ def logged(cluster: Cluster, topic: str) -> set[int]:
 
 @pytest.mark.parametrize(("seed", "nodes"), [(0, 1), (1, 3), (2, 3), (3, 3), (4, 5)])
 def test_the_first_handlers_get_the_start_of_their_nodes(seed: int, nodes: int) -> None:
-    """As in 0.6, they do not get the first election, which precedes their registration."""
+    """They do not get the first election, which precedes their registration."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.sleep(5)

@@ -20,7 +20,7 @@ NO_ADDRESSES = [
 
 @pytest.mark.parametrize("address", NO_ADDRESSES)
 async def test_an_invalid_address_is_skipped(autojump_clock: MockClock, address: str) -> None:
-    """An invalid address, which an older release may have logged, is skipped for a valid one."""
+    """An invalid address, which an old log may have, is skipped for a valid one."""
     network = RealNames()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b):
