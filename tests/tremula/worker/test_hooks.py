@@ -67,7 +67,7 @@ class Team:
         return client.publish(f"{self.name}.in", what, key="k")
 
     def handle(self, client: Client, what: str) -> str:
-        return client.hooks.wait(self.name, self.send(client, what), timeout=LONG).state
+        return client.wait_handled(self.name, self.send(client, what), timeout=LONG).state
 
     def begin(self, client: Client, what: str) -> None:
         self.send(client, what)
@@ -203,7 +203,7 @@ async def test_a_worker_moves_to_another_node(tmp_path: Path, team: Team, fault:
                 cluster.pause(node)
             await until(lambda: worker.log.rpartition("through the node ")[2][0] != node)
             await trio.Path(tmp_path / "wait").touch()
-            assert (await client.hooks.wait(team.name, revision, timeout=LONG)).is_done
+            assert (await client.wait_handled(team.name, revision, timeout=LONG)).is_done
 
 
 LIMITS = """
@@ -257,7 +257,7 @@ async def test_a_node_that_stops_repeats_nothing(tmp_path: Path, team: Team) -> 
             last = await client.publish(f"{team.name}.in", "last", key="k")
             await trio.Path(tmp_path / "wait").touch()
             assert await cluster.nodes[node].wait_for_exit() == 0
-            assert (await client.hooks.wait(team.name, last, timeout=LONG)).is_done
+            assert (await client.wait_handled(team.name, last, timeout=LONG)).is_done
             assert team.calls == ["wait:1", "last:1"]
 
 
@@ -288,5 +288,5 @@ def test_a_new_hook_gets_what_the_first_jobs_of_its_code_send(
         for each in jobs:
             each.wait(timeout=LONG)
         last = client.publish("credits", 0)
-        client.hooks.wait("credit", last, timeout=LONG)
+        client.wait_handled("credit", last, timeout=LONG)
         assert client.get("credited", int) == 10

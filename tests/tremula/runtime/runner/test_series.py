@@ -100,7 +100,7 @@ class Quick(NamedTuple):
         return entry.value.decode()
 
     def states(self, revisions: list[int]) -> list[str]:
-        return [self.client.hooks.wait(self.name, each, timeout=LONG).state for each in revisions]
+        return [self.client.wait_handled(self.name, each, timeout=LONG).state for each in revisions]
 
 
 @pytest.fixture
