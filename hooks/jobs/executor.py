@@ -29,7 +29,7 @@ from tremula.jobs.routes import Routes
 from tremula.runtime.calls.outcomes import Failed
 
 RETRY_S: Final = 5.0
-"""The retry interval for a queue that was removed, or that an older release does not know."""
+"""The retry interval for a queue that was removed."""
 POLL_S: Final = 0.5
 """How often the running jobs are compared with the node's state."""
 LEASE_MARGIN_S: Final = 0.1

@@ -59,7 +59,7 @@ END;
 
 
 class CallDetails(NamedTuple):
-    """The `call` argument of a worker's requests. Workers of release 0.4 send none."""
+    """The `call` argument of a worker's requests. It is optional."""
 
     fingerprint: int | None = None
     is_in_branch: bool = False

@@ -69,7 +69,7 @@ def misbehave(how: str) -> object:
     if how == "raise":
         raise KeyError("é" * 5_000)
     if how == "retry":
-        raise tremula.Retry("1ms")  # release 0.4 imports this module too
+        raise tremula.Retry("1ms")
     values = {"object": object(), "nan": float("nan"), "date": {"on": date(2027, 1, 15)}}
     return {**values, "large": "x" * 70_000, "huge": "x" * 2**21}[how]
 

@@ -24,7 +24,7 @@ SHELL = {"name": "h", "pattern": ">", "type": "shell", "command": "/bin/true"}
 def test_both_spellings_define_the_same_handler(
     shared: dict[str, object], original: dict[str, object]
 ) -> None:
-    """Changing the spelling changes no policy, so older nodes can still read it."""
+    """Changing the spelling changes no policy."""
     for table in PYTHON, SHELL:
         handler, problems = parse_handler(table | shared)
         assert not problems

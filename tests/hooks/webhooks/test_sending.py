@@ -392,7 +392,7 @@ def test_open_networks_are_validated() -> None:
 
 
 def test_webhook_registers_as_in_process_for_older_nodes() -> None:
-    """A webhook registers as `in_process`, because the first release rejects unknown types."""
+    """A webhook registers as `in_process`, as stored policies have it."""
     handler = webhook("https://example.com/")
     assert handler.policy()["type"] == "in_process"
     assert handler.with_policy(handler.policy()) == handler

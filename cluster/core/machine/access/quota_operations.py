@@ -53,7 +53,7 @@ def change(apply: ApplyContext, name: Any, *rest: Any) -> bool | Rejection:
 def _problem(
     apply: ApplyContext, name: Any, identity: Any, quota: tuple[Any, ...]
 ) -> Rejection | None:
-    """Validate the optional last argument, which older releases reject as malformed.
+    """Validate the optional last argument, which is malformed in older entries.
 
     `quota` is empty if that argument was omitted, and otherwise `(quota_bytes,)`.
     """

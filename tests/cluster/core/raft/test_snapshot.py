@@ -69,7 +69,7 @@ def test_a_repeated_chunk_is_written_once() -> None:
 
 @pytest.mark.parametrize("is_older", [False, True])
 def test_chunks_are_compressed_if_the_peer_can_read_them(is_older: bool) -> None:
-    """A node of 0.5 neither sends nor reads the field `zstd`."""
+    """A peer that does not send the field `zstd` gets plain chunks."""
     nodes = with_lagging_peer()
     if is_older:
         nodes.alter = lambda sent: {k: v for k, v in sent.message.items() if k != "zstd"}

@@ -151,7 +151,7 @@ async def test_a_consumer_splits_outcomes_that_touch_too_many_stored_bytes(
 async def test_the_node_splits_outcomes_for_a_client_that_does_not(
     monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
-    """One request, as a client of 0.2 sends it, applies each effect once and in order."""
+    """One request, which its client has not split, applies each effect once and in order."""
     monkeypatch.setattr(effect_unit, "REPLACED_BYTES_MAX", 25_000)
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         machine = cluster.node.machine

@@ -1,4 +1,4 @@
-"""Leases at the client port: grants, veto rules, and what older clients read."""
+"""Leases at the client port: grants, veto rules, and clients without `reads_leases`."""
 
 from typing import Any
 

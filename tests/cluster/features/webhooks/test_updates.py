@@ -14,7 +14,7 @@ async def ignore(context: HookContext) -> None:
 
 
 def test_a_stored_webhook_can_retry_for_a_time() -> None:
-    """Its policy has that key only while it is set, because earlier releases stored none."""
+    """Its policy has that key only while it is set, because stored policies may have none."""
 
     async def retries(client: TrioClient) -> list[int | None]:
         definition = (await client.hooks.info("ep_shop"))["definition"]

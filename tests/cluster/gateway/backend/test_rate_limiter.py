@@ -77,7 +77,7 @@ def admit_viewers(limiter: RateLimiter, count: int) -> tuple[int, str]:
 
 @pytest.mark.parametrize("name", ["tickets_max", "connections_max", "caller_streams_max"])
 def test_a_changed_limit_applies_to_viewers_unless_viewers_max_is_set(name: str) -> None:
-    """A configuration for release 0.8 keeps its effect, and the refusal names the setting."""
+    """A lowered limit keeps its effect, and the refusal names the setting."""
     lowered = {"address_connections_max": 200, name: 200}
     limiter = RateLimiter(GatewayLimits(**lowered), has_proxy=True)
     for _ in range(2):

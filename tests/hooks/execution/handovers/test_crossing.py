@@ -1,4 +1,4 @@
-"""Pairs of failures in the simulator, beside all kinds of events, `after` and a worker of 0.7."""
+"""Pairs of failures in the simulator, beside all kinds of events, `after` and a plain worker."""
 
 from collections import defaultdict
 from functools import partial

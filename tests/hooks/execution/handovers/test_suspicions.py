@@ -101,8 +101,8 @@ def test_attempts_snoozes_and_retries_go_on(fault: str) -> None:
 @FULL
 @pytest.mark.parametrize("fault", ["follower", "worker", "leader", "starvation"])
 @pytest.mark.parametrize("options", [{"batch_max": 2}, {"partitions": 1}])
-def test_other_hooks_repeat_no_more_than_in_0_7(fault: str, options: dict[str, Any]) -> None:
-    """A worker of 0.7 left a silent node after 2.5 s too, and stopped what still ran."""
+def test_other_hooks_finish_each_event_once(fault: str, options: dict[str, Any]) -> None:
+    """Their worker leaves a silent node after 2.5 s, and stops what still runs."""
 
     async def scenario(teams: Teams) -> None:
         place = Workplace(teams, **options)

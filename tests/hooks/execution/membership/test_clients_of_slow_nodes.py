@@ -45,7 +45,7 @@ def test_a_subscriber_leaves_a_slow_node() -> None:
 
 
 def test_a_client_leaves_a_node_whose_attempts_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node of an earlier release sends no notice."""
+    """It does so even if the node's notice does not arrive."""
     edit("no_notice", WorkerSessions.redirect_if_slow, "not is_worker", "False")(monkeypatch)
 
     async def scenario(cluster: Cluster) -> None:

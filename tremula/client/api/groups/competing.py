@@ -102,7 +102,6 @@ class CompetingIntake:
         self._fetching = False
         self._session_losses = 0  # how often the session was lost
         self._draining = False
-        # Nodes of old releases refuse the last arguments of a fetch, and `group.ack`.
         self._client_id = 0
         self._seq = 0
         self._has_capacity = trio.Event()
