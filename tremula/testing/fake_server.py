@@ -23,7 +23,6 @@ class FakeServer:
     ) -> None:
         self._info: dict[str, object] = {
             "node": "fake", "cluster_id": cluster_id, "request_bytes_max": REQUEST_BYTES_MAX,
-            "accepts_source": True, "checks_starts": True,
         }  # fmt: skip
         self._execute = execute
         self._listener = socket.create_server((HOST, 0))

@@ -247,21 +247,9 @@ class HookPort:
 
     # --- hooks.ports.ClusterPort ---
 
-    @property
-    def has_jobs(self) -> bool:
-        return self._replica.machine.entry_version >= JOBS_SINCE
 
-    @property
-    def has_deliveries(self) -> bool:
-        return self._replica.machine.entry_version >= DELIVERIES_SINCE
 
-    @property
-    def has_deploys(self) -> bool:
-        return self._replica.machine.entry_version >= deploys.SINCE
 
-    @property
-    def has_transactions(self) -> bool:
-        return self._replica.machine.entry_version >= read_sets.SINCE
 
     def read_key(self, key: str) -> kv_table.KeyRow | None:
         return self._replica.machine.get(key)
@@ -282,25 +270,13 @@ class HookPort:
         """Return an event as the handler's owner may see it, or None if it is hidden."""
         return FilterView(self.connection, handler)(delivery)
 
-    @property
-    def tracks_failed_changes(self) -> bool:
-        return self._replica.machine.entry_version >= failed_changes.SINCE
 
-    @property
-    def entry_version(self) -> int:
-        return self._replica.machine.entry_version
 
     @property
     def steady_ms(self) -> int:
         return self._replica.machine.steady_ms
 
-    @property
-    def advances_floors(self) -> bool:
-        return self._replica.machine.entry_version >= idle_floors.SINCE
 
-    @property
-    def traces_effects(self) -> bool:
-        return self._replica.machine.entry_version >= TRACED_SINCE
 
     @property
     def node(self) -> str:

@@ -1,6 +1,6 @@
 """Webhooks fall asleep and wake on real nodes."""
 
-from pathlib import Path
+import os; import sys; import trio; from pathlib import Path
 
 import pytest
 
@@ -192,39 +192,43 @@ async def test_the_handler_host_starts_once_there_are_many_webhooks(
 
 
 @pytest.mark.full
-async def test_a_rolling_upgrade_keeps_webhooks_and_consumers_going(tmp_path: Path) -> None:
-    """Events arrive in every mix of releases, and a backlog survives the migration."""
+async def test_webhooks_from_before_they_slept_keep_their_backlog(tmp_path: Path) -> None:
+    """Release 0.2 writes the data, and all of its nodes stop before ours start."""
     with running_receiver() as receiver:
-        old = previous_release(tmp_path / "release", 9)  # from before webhooks slept
+        old = previous_release(tmp_path / "release", 9)
         cluster = RealCluster(tmp_path, settings=OPENED, environment=old)
-        async with cluster, cluster.client(timeout_ms=60_000) as client:
-            for name in ("live", "held"):
-                await client.webhooks.create(receiver.url, f"shop.{name}", name=name)
-                await client.request("group.define", [name, "shop.live", 2, "latest", 0])
-            await client.hooks.disable("ep_held")
-            await client.publish("shop.held", b"0")
-            consumers = [client.group(name).consume(ttl="3s") for name in ("live", "held")]
+        async with cluster:
+            command = [sys.executable, "-c", WITH_0_2, str(cluster.endpoint("a")), receiver.url]
+            await trio.run_process(command, env=os.environ | old)
+            await cluster.stop(*cluster.nodes)
+            for node in cluster.nodes.values():
+                node.environment = {}
+            await cluster.start(*cluster.nodes)
+            async with cluster.client(timeout_ms=60_000) as client:
 
-            async def deliver(count: int) -> None:
-                await client.publish("shop.live", b"%d" % count)
-                await arrived(receiver, count)
-                for consumer in consumers:
-                    while (await anext(consumer)).event.payload != b"%d" % count:
-                        pass  # delivered again
+                async def are_asleep() -> bool:
+                    rows = await client.hooks.list()
+                    return all(row["on_demand"] and not row["members"] for row in rows)
 
-            async def are_asleep() -> bool:
-                rows = await client.hooks.list()
-                return all(row["on_demand"] and not row["members"] for row in rows)
-
-            await deliver(1)
-            for count, label in enumerate(cluster.nodes, 2):
-                await restart(cluster, label, {})
-                await deliver(count)
-            await until(are_asleep, "the webhooks sleep")
-            await deliver(5)
-            await client.hooks.enable("ep_held")
-            await arrived(receiver, 6)
+                await until(are_asleep, "the webhooks sleep")
+                await client.publish("shop.live", b"1")
+                await arrived(receiver, 1)
+                await client.hooks.enable("ep_held")
+                await arrived(receiver, 2)
             await cluster.until_converged()
+
+
+WITH_0_2 = """
+import sys
+from tremula.client.blocking import open_client
+
+with open_client(sys.argv[1]) as client:
+    for name in ("live", "held"):
+        definition = {"url": sys.argv[2], "pattern": f"shop.{name}"}
+        client.request("webhook.create", [definition, {"name": name}])
+    client.request("hook.disable", ["ep_held"])
+    client.publish("shop.held", b"0")
+"""
 
 
 @pytest.mark.slow
