@@ -226,7 +226,7 @@ class _PlainSession(_ObservedSession):
 
 
 class PlainHookWorker(HookWorker):
-    """Like a worker of 0.7, it stops its attempts with its session, and reports no stalls."""
+    """Uses no optional part of the protocol: it resumes no attempts, and reports no stalls."""
 
     _session_type = _PlainSession
 

@@ -76,7 +76,6 @@ class FakeCluster:
             webhook_state.SCHEMA,
             attempt_log.SCHEMA,
             "CREATE TABLE kv(key TEXT PRIMARY KEY, value)",
-            "CREATE TABLE entry_format AS SELECT 0 AS version",
         ):
             self.connection.execute(schema).fetchall()
         self.watchers: list[Callable[[], None]] = []
@@ -129,7 +128,6 @@ class FakeCluster:
         first = apply.revision + 1
         apply.begin(self._log_index, now_ms, now_ms, apply.revision)
         with self.connection:
-            self.connection.execute("UPDATE entry_format SET version = ?", (self.version,))
             result = self._operations[name](apply, *arguments)
             if name == "hook.register" and not self.emits_registrations:
                 apply.begin(self._log_index, now_ms, now_ms, first - 1)

@@ -69,7 +69,6 @@ class Caller:
         "pending_bytes",
         "principal",
         "reads_leases",
-        "reads_traceparents",
         "responses",
         "rights",
         "session",
@@ -87,7 +86,6 @@ class Caller:
         self.expiry = trio.CancelScope(deadline=-inf)  # ends the connection with its credentials
         self.splits_outcomes = False  # its greeting says that it handles `too_costly`
         self.is_older_submitter = False  # its greeting names a release without job definitions
-        self.reads_traceparents = True  # false for a Python client before release 0.7
         self.reads_leases = False  # its greeting says that it accepts key rows with a lease
         self.slow_notice_at = inf  # when it may next be told that this node is slow
         self.heard_at = -inf  # when its last request or ping arrived

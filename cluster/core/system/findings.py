@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from tremula.errors import TremulaError, UnknownRequest
+from tremula.errors import TremulaError
 
 Level = Literal["ok", "warning", "problem"]
 
@@ -51,8 +51,6 @@ Check = Callable[[], Iterable[Finding] | Awaitable[Iterable[Finding]]]
 
 def not_checked(check: str, error: TremulaError) -> Finding:
     """Report a check that did not run. It is a problem, because it may hide one."""
-    if isinstance(error, UnknownRequest):
-        return Finding(check, "warning", "not checked: the node's release lacks this check")
     remedy = "Run `cluster doctor` again, with a longer --timeout if the node is busy."
     return Finding(check, "problem", f"not checked: {error.message()}", remedy)
 

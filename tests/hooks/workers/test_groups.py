@@ -167,11 +167,10 @@ async def test_a_group_leaves_the_hooks_of_other_owners_and_modules_alone(teams:
 
 @simulated()
 async def test_failed_calls_say_why_and_count_as_no_dead_letters(teams: Teams) -> None:
-    """The second failure is that of a 0.6 worker."""
-    mistaken = "a parameter of the type Change and the option `keys` need each other"
+    """The node refuses the effects of the first, and the second fails in the worker."""
     outcomes: dict[str | None, Outcome] = {
         "cannot be an effect": Succeeded((Effect("hook.forget", ("shop.pack",)),)),
-        "upgrade it": Failed(mistaken, final=True),
+        "out of boxes": Failed("out of boxes", final=True),
     }
 
     async def fail(request: AttemptRequest, delivery: Delivery) -> Outcome:

@@ -144,7 +144,7 @@ class Job(TypedDict):
     is_trimmed: NotRequired[
         Annotated[bool, Doc("True if it has lost its payload, result, errors and log to a limit.")]
     ]
-    is_run: NotRequired[Annotated[bool, Doc("Whether it is a workflow run. Since release 0.9.")]]
+    is_run: NotRequired[Annotated[bool, Doc("Whether it is a workflow run.")]]
     payload_preview: NotRequired[
         Annotated[
             str | None,

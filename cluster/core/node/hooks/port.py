@@ -36,22 +36,17 @@ from hooks.control.waiters import Waiters
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Spawn, Unavailable
-from hooks.replicated import deploys, hazards
-from pubsub import chains
-from pubsub.consumer_groups import idle_floors, membership
-from pubsub.group_state import failed_changes, first_failures
-from pubsub.group_state.effect_unit import TRACED_SINCE
+from pubsub.group_state import first_failures
 from pubsub.index.event_query import Filter, MatchPage
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.events.event import Event
-from tremula.limits.events import EFFECT_HOPS_MAX, HAZARD_TEXT_BYTES_MAX, HAZARDS_TRACKED_MAX
+from tremula.limits.events import HAZARD_TEXT_BYTES_MAX, HAZARDS_TRACKED_MAX
 from tremula.protocol import prefix_range
 from tremula.requests.features import load_plugins
 from tremula.runtime.api.context import Clients
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.key_reader import KeyReader
 from tremula.runtime.loading.registry import Registry
-from tremula.values import read_sets
 from tremula.values.encoding import shorten
 
 JOBS_SINCE = 7  # the entry version that introduced jobs
@@ -194,12 +189,6 @@ class HookPort:
             if warning := load_warning(handler.filter):
                 text = f"{handler.name}: {warning}"
                 yield Finding("handlers", "warning", text, "Correct the filter.")
-        if self._replica.machine.entry_version < chains.SINCE:
-            services = (self.runtime.service, *self.runtime.service.worker_services)
-            for handler in (handler for service in services for handler in service.handlers):
-                if handler.max_hops > EFFECT_HOPS_MAX:
-                    text = f"{handler.name}: max_hops needs entry version {chains.SINCE}"
-                    yield Finding("handlers", "warning", text, "Finish and confirm the upgrade.")
         for each in failing_events(self.runtime.service):
             text = f"{each.handler}: event {each.revision} has failed {each.failures} times"
             error = None if each.error is None else each.error.splitlines()[-1]
@@ -247,10 +236,6 @@ class HookPort:
 
     # --- hooks.ports.ClusterPort ---
 
-
-
-
-
     def read_key(self, key: str) -> kv_table.KeyRow | None:
         return self._replica.machine.get(key)
 
@@ -270,13 +255,9 @@ class HookPort:
         """Return an event as the handler's owner may see it, or None if it is hidden."""
         return FilterView(self.connection, handler)(delivery)
 
-
-
     @property
     def steady_ms(self) -> int:
         return self._replica.machine.steady_ms
-
-
 
     @property
     def node(self) -> str:
@@ -302,8 +283,6 @@ class HookPort:
     def failing_for_ms(self, group: str, revision: int) -> int | None:
         """Return the time since an event's first recorded failure, or None if it has none."""
         machine = self._replica.machine
-        if machine.entry_version < first_failures.SINCE:
-            return 0
         since_ms = first_failures.find(machine.connection, group, revision)
         return None if since_ms is None else machine.elapsed_ms - since_ms
 
@@ -318,8 +297,7 @@ class HookPort:
         return sorted((name, address) for name, _, address, *_ in self._replica.machine.members)
 
     def needs_long_leases(self) -> bool:
-        can_extend = self._replica.machine.entry_version >= membership.EXTENDS_SINCE
-        return can_extend and self._is_quorum_slow()
+        return self._is_quorum_slow()
 
     def _is_quorum_slow(self) -> bool:
         return (core := self._replica.core) is not None and core.is_quorum_slow
@@ -420,8 +398,7 @@ class HookPort:
     def record_hazard(self, handler: str, function: str, kind: str, message: str) -> None:
         """Queue a report. If it gets lost, the hazard's next occurrence repeats it."""
         unsent = self._unsent_hazards
-        is_supported = self._replica.machine.entry_version >= hazards.SINCE
-        if is_supported and self._nursery is not None and len(unsent) < HAZARDS_TRACKED_MAX:
+        if self._nursery is not None and len(unsent) < HAZARDS_TRACKED_MAX:
             if not unsent:
                 self._nursery.start_soon(self._send_hazards)
             texts = [shorten(each, HAZARD_TEXT_BYTES_MAX) for each in (function, kind, message)]

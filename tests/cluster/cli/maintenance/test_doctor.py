@@ -10,7 +10,7 @@ from cluster.features.support.diagnosis import agreement_findings, cluster_findi
 from tests.harness.cli_node import run, running_node
 from tests.harness.waiting import until_sync
 from tremula import open_client
-from tremula.errors import Malformed, Timeout, UnknownRequest
+from tremula.errors import Malformed, Timeout
 
 MEMBERS = [[name, f"uid-{name}", f"{name}:7471", "voter"] for name in "abc"]
 
@@ -20,7 +20,9 @@ def node(name: str, **facts: Any) -> dict[str, Any]:
     return {
         "node": name, "uid": f"uid-{name}", "endpoint": f"{name}:7470", "role": "follower",
         "leader": "b", "cluster_id": "c1", "version": "1", "applied_index": 9, "commit_index": 9,
-        "digest": "d", "wall_ms": 0, "members": MEMBERS, "problem": None, **facts,
+        "digest": "d", "wall_ms": 0, "members": MEMBERS, "problem": None,
+        "held_entry_version": None, "time_zone_data": "2026a",
+        "backup": {"age_ms": 0, "interval_ms": 0}, **facts,
     }  # fmt: skip
 
 
@@ -49,13 +51,7 @@ def test_a_node_that_lost_its_data_is_not_the_same_member() -> None:
 
 
 def test_nodes_with_other_time_zones_are_named() -> None:
-    """Older nodes do not report their time zone data."""
-    assert (
-        problem_findings(
-            node("a", time_zone_data="2026a"), node("b", time_zone_data="2026a"), node("c")
-        )
-        == []
-    )
+    """Their schedules could fire at other times."""
     (finding,) = problem_findings(
         node("a", time_zone_data="2024b"), node("b", time_zone_data="2026a")
     )
@@ -75,14 +71,13 @@ def test_without_a_leader_no_node_counts_as_removed() -> None:
 
 
 def test_a_node_that_did_not_run_its_checks_is_a_problem() -> None:
-    """An unreachable node is reported once, and an older release only gets a warning."""
+    """An unreachable node is reported once."""
     nodes = [node("a"), node("b"), node("c"), {"endpoint": "d:7470", "unreachable": "d is down"}]
-    own = [Timeout(2_000), UnknownRequest("doctor.node"), [], Timeout(2_000)]
+    own = [Timeout(2_000), [], [], Timeout(2_000)]
     found = [each for each in cluster_findings(nodes, own) if each.level != "ok"]
     assert [(each.level, each.detail.rpartition(": ")[0]) for each in found] == [
         ("problem", ""),
         ("problem", "a: not checked"),
-        ("warning", "b: not checked"),
     ]
 
 

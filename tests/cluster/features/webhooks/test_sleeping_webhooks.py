@@ -1,8 +1,11 @@
 """Webhooks fall asleep and wake on real nodes."""
 
-import os; import sys; import trio; from pathlib import Path
+import os
+import sys
+from pathlib import Path
 
 import pytest
+import trio
 
 from benchmarks.endpoints.site import children_of
 from cluster.core.server import proposer
@@ -17,7 +20,6 @@ from tests.harness.processes import RealCluster
 from tests.harness.servers.endpoints import for_each
 from tests.harness.servers.receiver import responding, running_receiver
 from tests.harness.waiting import until
-from tests.upgrades.releases import restart
 from tremula.client import TrioClient, open_trio_client
 
 SETTINGS = OPENED + "[limits.hooks]\nwebhook_idle_ms = 200\n"

@@ -217,14 +217,14 @@ def test_mermaid_reads_a_name_as_text(name: str, label: str) -> None:
 
 
 def test_activity_is_bounded_and_adds_up() -> None:
-    """A conflict is not a failure, and a node of an older release reports nothing."""
+    """A conflict is not a failure."""
     activity = Activity()
     for number in range(201):
         activity.count(number * INTERVAL_MS, 7)
     activity.count_conflict()
     assert len(activity.recent(0)) == INTERVALS_MAX
     node = {"activity": activity.recent((199 + INTERVALS_MAX) * INTERVAL_MS)}
-    (total,) = merge_activity([node, node, {}])["activity"]
+    (total,) = merge_activity([node, node])["activity"]
     assert total == {
         "start_ms": 200 * INTERVAL_MS, "attempts": 2, "failures": 0, "conflicts": 2,
         "duration_ms_total": 14, "duration_ms_max": 7,
