@@ -33,7 +33,6 @@ from tremula.events.topics import validate_name
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
-SINCE: Final = 10  # entry version
 ABANDONED_MAX: Final = 256  # by one operation
 
 # SQL for the NAME in a group's name, which is `hook.NAME` or `hook.NAME@NODE`.

@@ -13,7 +13,6 @@ from tremula.limits.events import INTEGER_MAX, PARTITIONS_MAX
 from tremula.values.arguments import is_count
 
 SINCE: Final = 13  # entry version
-WEBHOOKS_SINCE: Final = 15  # 0.7 ignores the folds of a webhook that sleeps while idle
 _POSITION: Final = ROW_ITEMS + 2
 _LISTS: Final = (list, tuple)  # faster than a union
 

@@ -17,7 +17,6 @@ from tremula.limits.events import HAZARD_KEPT_MS, HAZARD_TEXT_BYTES_MAX, HAZARDS
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
 
-SINCE: Final = 15  # entry version
 OF_QUEUE: Final = "queue:"  # no handler's name has a colon
 _QUEUES_LISTED_MAX: Final = 100
 

@@ -15,7 +15,6 @@ from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 OPERATION: Final = "hook.long_waits"
-SINCE: Final = 15  # entry version
 PAUSES_SINCE: Final = 16  # entry version
 GROUPS_MAX: Final = 256  # in one operation
 

@@ -13,7 +13,6 @@ from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 OPERATION: Final = "hook.calls_ended"
-SINCE: Final = 16  # entry version
 
 
 def forget(apply: Apply, group: Any, partition: Any, revisions: Any) -> Rejection | None:

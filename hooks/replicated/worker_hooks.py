@@ -18,9 +18,6 @@ from pubsub.group_state.group_tables import load_group
 from tremula.values.rejection import Rejection
 
 SINCE: Final = 13  # entry version
-# The entry version from which a policy may have `runs_on`. Older nodes would require it to be the
-# same in all workers.
-RUNS_ON_SINCE: Final = 14
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS worker_hooks(

@@ -13,7 +13,7 @@ store the dead letters and the new floors.
 
 from collections.abc import Container, Iterable, Sequence
 from itertools import chain
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import apsw
 
@@ -48,8 +48,6 @@ from tremula.limits.events import (
 )
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
-
-LEAVES_AFTER_SINCE: Final = 15
 
 
 class CheckpointOutcome(NamedTuple):

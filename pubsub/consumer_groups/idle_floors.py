@@ -23,7 +23,6 @@ from tremula.limits.events import ADVANCED_GROUPS_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
-SINCE: Final = 10  # entry version
 OPERATION: Final = "group.advance"
 
 

@@ -17,7 +17,6 @@ from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 OPERATION: Final = "hook.retrying"
-SINCE: Final = 13  # entry version
 REPORTED_MAX: Final = COMPLETIONS_MAX  # events in one operation
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS first_failures(

@@ -17,7 +17,6 @@ import msgpack
 from pubsub.apply import Apply
 from tremula.groups.assignment import Partition
 
-SINCE: Final = 15  # entry version
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS group_declarations(
     group_id INTEGER NOT NULL,

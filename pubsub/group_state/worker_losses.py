@@ -20,7 +20,6 @@ from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 OPERATION: Final = "hook.lost"
-SINCE: Final = 14  # entry version
 REPORTED_MAX: Final = COMPLETIONS_MAX  # events in one operation
 SUSPECT_FROM: Final = 2  # losses after which an event runs alone
 ALONE_MAX: Final = 3  # further losses after which it fails
