@@ -161,7 +161,7 @@ async def test_nodes_that_start_together_join_different_groups_first(clock: Mock
 
 
 async def test_a_refused_definition_keeps_only_that_handler_from_running(clock: MockClock) -> None:
-    """A group of another mode is reported, and other handlers run."""
+    """A competing group cannot get its partitions. That is reported, and other handlers run."""
     async with running_fleet() as fleet:
         fleet.add_handler("wrong", returns_immediately)
         fleet.add_handler("right", returns_immediately)
@@ -172,7 +172,7 @@ async def test_a_refused_definition_keeps_only_that_handler_from_running(clock: 
         fleet.cluster.put("k")
         await fleet.until_done("right")
         assert fleet.revisions("wrong") == []
-        assert "competing" in a.service.problems["wrong"]
+        assert "partitions_fixed" in a.service.problems["wrong"]
 
 
 async def test_a_changed_pattern_is_registered_with_a_higher_version(clock: MockClock) -> None:
