@@ -10,8 +10,6 @@ CHECKED = """
     docs/reference/cli.md examples/*/*.md examples/*/*.py examples/*/*.toml examples/shop/shop/*.py
     configs/**/*.md configs/**/*.py configs/**/*.toml clients/*/README.md README.md
 """
-# A rule that transforms a write has no other form.
-NEEDED = {("docs/guides/veto.md", "return put(...)")}
 
 
 def to_pattern(form: str) -> re.Pattern[str]:
@@ -28,4 +26,4 @@ def test_guides_examples_and_help_use_no_older_form() -> None:
     for path in (path for each in CHECKED.split() for path in ROOT.glob(each)):
         name, text = path.relative_to(ROOT).as_posix(), path.read_text()
         found |= {(name, form) for form, pattern in forms.items() if pattern.search(text)}
-    assert found == NEEDED
+    assert not found

@@ -99,4 +99,4 @@ if __name__ == "__main__":
     _VERSION = int(sys.argv[1])
     _FILE = os.open(sys.argv[2], os.O_WRONLY | os.O_APPEND)
     with open_client() as client, client.hook_worker(give):
-        client.work(QUEUE, {"fulfil": fulfil, "ship": ship}, concurrency=32)
+        client.work(QUEUE, [fulfil, ship], concurrency=32)

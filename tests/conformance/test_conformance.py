@@ -295,12 +295,11 @@ def test_a_result_that_cannot_be_stored_is_reported(client: Client, how: str, ca
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("explicit", [False, True])
-def test_a_result_may_be_as_large_as_a_payload(client: Client, explicit: bool) -> None:
+def test_a_result_may_be_as_large_as_a_payload(client: Client) -> None:
     """With a larger one, the job still completes with its effects."""
-    for handle in client.submit_many([submit(jobs.repeats, 2**20 - 2, explicit)] * 5):
+    for handle in client.submit_many([submit(jobs.repeats, 2**20 - 2)] * 5):
         assert len(handle.wait(timeout=LONG)) == 2**20 - 2
-    info = failure_of(client.submit(jobs.repeats, 2**20 - 1, explicit))
+    info = failure_of(client.submit(jobs.repeats, 2**20 - 1))
     assert "is completed: the result is not kept" in info["text"]
     assert client.get(f"repeated/{info['id']}").value == b"1"
 
@@ -321,7 +320,7 @@ async def test_an_older_node_repeats_no_job_for_its_result(tmp_path: Path) -> No
         RealCluster(tmp_path, "a", environment=release) as cluster,
         cluster.client() as client,
     ):
-        calls = [(70_000, False), (1, False), (70_000, True)]
+        calls = [(70_000,), (1,), (70_000,)]
         handles = await client.submit_many([submit(jobs.repeats, *each) for each in calls])
         with WorkerProcess(str(cluster.endpoint("a")), tmp_path, "-m", APP, "--only-jobs"):
             assert [await each.wait(timeout=LONG) for each in handles] == [None, "x", None]
@@ -345,32 +344,10 @@ def test_retry_overrides_retry_on_and_the_backoff(client: Client) -> None:
     assert run.timeline()["entries"][0]["attempts"] == 3
 
 
-def test_an_exception_does_not_undo_an_explicit_outcome(client: Client) -> None:
-    """The job does not run again."""
-    assert client.submit(jobs.raises_late, True).wait(timeout=LONG) == 1
-    assert failure_of(client.submit(jobs.raises_late, False))["attempt"] == 1
-
-
-def test_an_explicit_outcome_keeps_the_log(client: Client) -> None:
-    """Buffered records are sent before it."""
-    handle = client.submit(jobs.raises_late, True)
-    handle.wait(timeout=LONG)
-    assert "before the outcome" in handle.info()["log"]
-    (failure,) = failure_of(client.submit(jobs.raises_late, False))["failures"]
-    assert "before the outcome" in failure["log"]
-
-
-def test_complete_takes_a_typed_result(client: Client) -> None:
-    """Its effects may be written as `[name, arguments]`."""
-    handle = client.submit(jobs.completes_itself, ORDER)
-    assert handle.wait(timeout=LONG) == ORDER
-    assert client.get("explicit").value == str(handle.id).encode()
-
-
-def test_operations_may_follow_a_returned_effect(client: Client) -> None:
-    """`client.work` of release 0.4 accepted such a list."""
-    assert client.submit("typed", "mixes_effects").wait(timeout=LONG) is None
-    assert [client.get(f"mixed/{name}").value for name in ("built", "written")] == [b"1", b"2"]
+def test_only_effects_are_applied(client: Client) -> None:
+    """A list that mixes them with other values fails the job, and writes nothing."""
+    assert "not applied" in failure_of(client.submit(jobs.mixes_effects))["text"]
+    assert client.get("mixed/built") is None
 
 
 def test_a_record_that_cannot_be_formatted_is_reported(client: Client) -> None:
@@ -394,14 +371,11 @@ def test_a_log_keeps_its_end(client: Client) -> None:
     assert len(handle.info()["log"]) <= 16 * 1024
 
 
-def test_released_functions_run_everywhere(client: Client) -> None:
-    """They were written either for nodes or for `client.work`."""
+def test_an_untyped_function_reads_its_own_payload(client: Client) -> None:
+    """A parameter with a default and no annotated context gets nothing from it."""
     payload = {"folder": "other"}
-    handle = client.submit("typed", "released.a", payload)
-    assert handle.wait(timeout=LONG) == ["released.a", payload, "own"]
-    handle = client.submit("typed", "for_workers", 5)
-    assert handle.wait(timeout=LONG) == 5
-    assert client.get("completed").value == str(handle.id).encode()
+    handle = client.submit("typed", "untyped.a", payload)
+    assert handle.wait(timeout=LONG) == ["untyped.a", payload, "own"]
 
 
 @pytest.mark.slow

@@ -14,7 +14,6 @@ import trio
 from tremula import (
     BlockingRun,
     Effect,
-    Job,
     JobContext,
     Retry,
     Run,
@@ -81,11 +80,8 @@ def fails(job: JobContext, how: str) -> Any:
 
 
 @job("typed")
-def repeats(job: JobContext, count: int, explicit: bool = False) -> WithEffects[str]:
-    effects = [put(f"repeated/{job.id}", str(job.attempt))]
-    if explicit:
-        job.complete("x" * count, effects)
-    return WithEffects("x" * count, effects)
+def repeats(job: JobContext, count: int) -> WithEffects[str]:
+    return WithEffects("x" * count, [put(f"repeated/{job.id}", str(job.attempt))])
 
 
 @workflow("typed")
@@ -131,36 +127,14 @@ def floods(job: JobContext) -> None:
         log.warning("%s \udc80 line %d", "x" * 200, number)
 
 
-@job("typed", "released.*")
-def for_nodes(context: Any, folder: str = "own") -> object:
+@job("typed", "untyped.*")
+def untyped(context: Any, folder: str = "own") -> object:
     context.log.info("from a handler")
     return [context.topic, context.content(), folder]
 
 
-@job("typed")
-def for_workers(job: Job) -> None:
-    with job:
-        job.complete(job.payload(), [put("completed", str(job.id))])
-
-
-@job("typed", max_attempts=2, backoff="1ms")
-def raises_late(job: JobContext, completes: bool) -> int:
-    log.info("before the outcome")
-    if completes:
-        job.complete(job.attempt)
-    else:
-        job.give_up("no such order")
-    raise OSError("the clean-up failed")
-
-
 @job("typed", max_attempts=1)
-def completes_itself(job: JobContext, order: Order) -> Order:
-    job.complete(order, [put("explicit", str(job.id)).to_wire()])
-    return order
-
-
-@job("typed", max_attempts=1)
-def mixes_effects(job: Job) -> list[Any]:
+def mixes_effects(job: JobContext) -> list[Any]:
     return [put("mixed/built", "1"), put("mixed/written", "2").to_wire()]
 
 

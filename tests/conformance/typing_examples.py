@@ -130,7 +130,7 @@ def blocking(client: Client, day: date) -> None:
     assert_type(client.start_workflow("q/flow", 1).wait(), Any)
     assert_type(client.find_run(flow, "1").wait(), float)
     client.work("q", [send, count, flow])
-    client.work("q", {"send": send, "flow": flow})
+    client.work("q", {"send": send, "flow": flow})  # type: ignore
     client.start_workflow(flow)  # type: ignore
     client.submit(send, day, key="a")  # type: ignore
     client.start_workflow(flow, "today")  # type: ignore

@@ -46,7 +46,6 @@ async def write_async(
 @job("typed", **RETRIES)
 def writes(job: JobContext) -> None:
     write(job, job.attempt, "job")
-    job.complete()  # which must not overtake the output
 
 
 @job("typed", loop="trio", **RETRIES)

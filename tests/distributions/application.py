@@ -1,4 +1,4 @@
-"""An application that uses every part of the client. It runs with release 0.3.0 too."""
+"""An application that uses every part of the client."""
 
 import asyncio
 import signal
@@ -15,7 +15,8 @@ def note(context: tremula.HookContext) -> list[tremula.Effect]:
     return [put("noted", context.event_id)]
 
 
-def double(job: tremula.Job) -> int:
+@tremula.job("numbers")
+def double(job: tremula.JobContext) -> int:
     signal.raise_signal(signal.SIGINT)  # stops the worker after this job
     return 2 * job.content()
 
@@ -44,7 +45,7 @@ def main() -> None:
         except Rejected:
             print("rejected")
         job = client.submit("numbers", "double", 21)
-        client.work("numbers", double)
+        client.work("numbers", [double])
         print(job.wait())
     assert asyncio.run(read(tremula.open_asyncio_client)) == b"x"
     assert trio.run(read, tremula.open_trio_client) == b"x"

@@ -425,7 +425,7 @@ async def make_run(client: Client) -> None:
     handle = await client.start_workflow(flow, True, id="1")
     await handle.signal("note", 1)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(client.work, "flows", flow)
+        nursery.start_soon(client.work, "flows", [flow])
         await until(is_waiting)
         nursery.cancel_scope.cancel()
 
@@ -438,7 +438,7 @@ async def make_calling_run(client: Client) -> None:
         await run.call("hold", "seats", topic="seats.hold", key="3")
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(client.work, "flows", caller)
+        nursery.start_soon(client.work, "flows", [caller])
         await suspended(await client.start_workflow(caller))
         nursery.cancel_scope.cancel()
 
@@ -459,7 +459,7 @@ async def make_undone_run(client: Client) -> None:
             await run.step("refund", int)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(client.work, "flows", undone)
+        nursery.start_soon(client.work, "flows", [undone])
         await fails(await client.start_workflow(undone, id="1"), "forced retry")
         await client.start_workflow(undone, id="1")
         nursery.cancel_scope.cancel()

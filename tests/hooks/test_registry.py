@@ -12,7 +12,7 @@ from hooks.configuration.relations import DECORATOR_KEYS
 from hooks.configuration.tables import other_names
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
 from tremula.runtime.api.context import HookContext
-from tremula.runtime.api.decorators import hook
+from tremula.runtime.api.decorators import hook, job
 from tremula.runtime.api.hook_options import HookKeywords, HookOptions
 from tremula.runtime.loading.registry import Registry
 
@@ -70,7 +70,7 @@ def test_the_decorator_takes_every_key_of_a_function() -> None:
     keys = {key for key in KEYS if parse_handler({**PYTHON, key: 0})[1]}
     refused = {key for key in keys if "requires type =" in _problems(key)}
     refused |= {name for name, key in other_names(KEYS).items() if key in refused}
-    ours = _parameters()
+    ours = _parameters() | {"job"}  # which `@job` makes from its `names`
     every = {*KEYS, *other_names(KEYS)}
     assert ours == every - refused - {"type", "handler_id"}
     assert ours == set(DECORATOR_KEYS)
@@ -104,6 +104,15 @@ PYTHON = {"name": "h", "pattern": ">", "type": "in_process", "handler_id": "f"}
 
 def _problems(key: str) -> str:
     return " ".join(map(str, parse_handler({**PYTHON, key: 0})[1]))
+
+
+def test_a_job_has_no_pattern_and_a_hook_serves_no_queue() -> None:
+    """The options of both decorators become one kind of table, which would accept either."""
+    of_events: Any = {"pattern": "orders.*", "execution_mode": "job"}
+    with pytest.raises(ValueError, match='there is no option "pattern"'):
+        Registry().add(job("mail", **of_events)(lambda context: None))
+    with pytest.raises(ValueError, match='queue requires execution_mode="job"'):
+        Registry().add(hook(queue="mail")(lambda context: None))
 
 
 def test_the_decorator_without_its_parentheses_is_refused() -> None:

@@ -51,4 +51,4 @@ def order(run: tremula.BlockingRun, file: str) -> None:
 
 if __name__ == "__main__":
     with tremula.open_client(sys.argv[1]) as client:
-        client.work(QUEUE, order)
+        client.work(QUEUE, [order])

@@ -189,7 +189,7 @@ async def aliased(run: Run, file: str) -> int:
 
 async def main(endpoint: str) -> None:
     async with tremula.open_asyncio_client(endpoint) as client:
-        await client.work(QUEUE, FLOWS, concurrency=8)
+        await client.work(QUEUE, list(FLOWS.values()), concurrency=8)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ forms here; prefer their names `open_trio_client`, `TrioClient` and `TrioLease`.
 
 Each part imports only those below it:
 
-    job_forms.py              the job and the client that a worker's function gets
+    job_forms.py              the client that a worker's function gets
     blocking.py, asyncio.py   the two other clients
     facades/                  what those share: proxies for the API's objects, and a trio thread
     api/                      all methods, written once as coroutines

@@ -1,24 +1,17 @@
-"""The job and `job.client` in the form that a worker's function needs. Implements `JobForms`.
+"""The `job.client` that a worker's function needs. Implements `JobForms`.
 
 A worker runs on trio, but its functions may be sync or use asyncio. `WorkerClients` gives each the
-matching kind of client, and `JobInThread` gives a sync function a job with blocking methods.
+matching kind of client.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import Future
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import trio
 
-from tremula.client.api.jobs.handle import Job
 from tremula.client.connection.environment import ConnectionSettings
-from tremula.client.facades.jobs import BlockingJob
 from tremula.client.facades.real_clock import RealClock
 from tremula.runtime.api.context import ClientUnavailable, Origin
-
-T = TypeVar("T")
-
-_BLOCKING_METHODS: Final = [name for name in vars(BlockingJob) if not name.startswith("_")]
 
 
 def real_clock() -> trio.abc.Clock:
@@ -76,47 +69,3 @@ class WorkerClients:
     def close(self) -> None:
         for client in self._blocking:
             client.close()
-
-
-class _TrioCaller:
-    """A `PortalCalls` for the current trio loop, to be used from a function's thread."""
-
-    def __init__(self) -> None:
-        self._token = trio.lowlevel.current_trio_token()
-
-    def call(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
-        future: Future[T] = Future()
-        try:
-            future.set_result(trio.from_thread.run(function, trio_token=self._token))
-        except Exception as error:
-            future.set_exception(error)
-        return future
-
-
-class JobInThread(BlockingJob):
-    """A job for a function in a thread. Its calls run in the client's trio loop."""
-
-    _async_job: Any = None
-
-    def __init__(self, job: Job) -> None:
-        super().__init__(None, _TrioCaller(), job)
-
-    def become(self, async_job: Any) -> None:
-        """Take over the attributes of `async_job`.
-
-        A sync wrapper such as `lambda job: send(job, 1)` has passed this object to async code,
-        which is about to start and will await the job's methods.
-        """
-        self._async_job = async_job
-        vars(self).update({name: getattr(async_job, name) for name in _BLOCKING_METHODS})
-
-    def __getattr__(self, name: str) -> Any:
-        if self._async_job is None:
-            raise AttributeError(f"a job in a sync function has no attribute {name!r}")
-        return getattr(self._async_job, name)
-
-    async def __aenter__(self) -> Any:
-        return await self._async_job.__aenter__()
-
-    async def __aexit__(self, *error: object) -> Any:
-        return await self._async_job.__aexit__(*error)

@@ -59,7 +59,7 @@ from tremula.runtime.api import store
 from tremula.runtime.api.decorators import LOOP, on_shutdown
 from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.runtime.calls.context import JobContext
-from tremula.runtime.calls.logs import CURRENT, log
+from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, add_outermost
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed
 from tremula.runtime.loading.import_failures import raise_if_port_taken
@@ -108,9 +108,8 @@ class Worker:
         self._policies = {**task_policies(self._backend, self.queue, self._allowed), None: Policy()}
         return self._policies
 
-    def run_task(self, _job: object) -> object:
+    def run_task(self, job: JobContext) -> object:
         """The job function of this queue."""
-        job = _current_job()
         result = self._prepare(job)
         is_async = inspect.iscoroutinefunction(result.task.func)
         if is_async and not self._is_inline:
@@ -121,9 +120,8 @@ class Worker:
         finally:
             ON_ASYNCIO.reset(token)
 
-    async def run_async_task(self, _job: object) -> object:
+    async def run_async_task(self, job: JobContext) -> object:
         """The job function of an async task that shares its process with others."""
-        job = _current_job()
 
         def run() -> object:
             try:
@@ -248,20 +246,12 @@ class Worker:
             signals.task_finished.send_robust(sender, task_result=result)
             return Failed(failure, final=True, cause=error, is_logged=True)
         else:
-            if job.decided or (job.leased is not None and job.leased.delivery.is_settled):
-                return None  # it has called `context.job.fail` or the like
             results.update(result, "SUCCESSFUL", finished_at=timezone.now(), _return_value=value)
             signals.task_finished.send_robust(sender, task_result=result)
             return {"value": value, "worker": self.id}
         finally:
             if not self._is_inline:
                 close()
-
-
-def _current_job() -> JobContext:
-    job = CURRENT.get()
-    assert isinstance(job, JobContext), "the runtime has set it"
-    return job
 
 
 async def _in_own_thread(attempt: Callable[[], object]) -> object:

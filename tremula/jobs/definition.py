@@ -52,9 +52,6 @@ class JobDispatcher:
     policies: Mapping[str | None, Policy]
     async_names: frozenset[str] = frozenset()  # the jobs to which `async_concurrency` applies
 
-    def __call__(self, job: Any) -> Any:
-        return self.function(job)
-
 
 def encode_defaults(options: Mapping[str, Any]) -> str:
     """Return the options that the cluster gives to a function's jobs.

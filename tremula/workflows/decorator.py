@@ -22,7 +22,7 @@ from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
 from tremula.jobs.parameters import Parameters, is_decorated, split_parameters
 from tremula.lazy_imports import trio
-from tremula.runtime.api.context import ClientUnavailable, HookContext
+from tremula.runtime.api.context import ClientUnavailable
 from tremula.runtime.api.decorators import hook, job
 from tremula.runtime.api.exceptions import GiveUp
 from tremula.runtime.api.injected import parse_injected
@@ -214,16 +214,13 @@ def _loop_runtime(request: Request) -> LoopRuntime:
     return AsyncioRuntime(request)
 
 
-def _request_of(context: Any) -> Request:
+def _request_of(context: JobContext) -> Request:
     """Use the worker's own connection if it is in this process."""
-    if isinstance(context, JobContext):
-        context = context.leased or context.client
-    request: Request = context.request
-    return request
+    return context.worker_request or context.client.request
 
 
-def _leased_run(definition: Definition, context: Any) -> LeasedRun:
-    if isinstance(context, HookContext) and not context.delivery.is_job:
+def _leased_run(definition: Definition, context: JobContext) -> LeasedRun:
+    if not context.delivery.is_job:
         raise GiveUp("a workflow handles only jobs: use @workflow(on=PATTERN) for events")
     submitted: Event = context.delivery.event
     if submitted.content_type == ERASED_TYPE:

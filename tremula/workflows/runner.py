@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 
 import outcome
 
-from tremula.runtime.api.context import HookContext, Usage
 from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.calls import results
 from tremula.runtime.tasks.callables import errors_in
@@ -48,7 +47,7 @@ class LeasedRun(NamedTuple):
 async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) -> Any:
     context = job.context
     attempt = RunAttempt(runtime, job.queue, job.job_id, context.fencing_token, context.traceparent)
-    usage = context.usage if isinstance(context, HookContext) else Usage()  # or a plain `Job`
+    usage = context.usage
     usage.in_workflow = True
     usage.refusal = None  # of middleware
     attempt.usage = usage

@@ -30,5 +30,5 @@ _BY_WORKER: Final = WeakKeyDictionary[object, SlowHooks]()
 
 def slow_hooks_of(context: Any) -> SlowHooks:
     """Return those of the worker that runs a job."""
-    clients = getattr(context, "clients", None)  # a plain `Job` has none
+    clients = context.clients
     return SlowHooks() if clients is None else _BY_WORKER.setdefault(clients, SlowHooks())

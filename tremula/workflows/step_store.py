@@ -52,7 +52,12 @@ class StepTransaction:
     """Opens the store on first use, when it is known whether the step is async."""
 
     def __init__(
-        self, context: object, runtime: Runtime, running: RunningStep, *, is_interruptible: bool
+        self,
+        context: HookContext,
+        runtime: Runtime,
+        running: RunningStep,
+        *,
+        is_interruptible: bool,
     ) -> None:
         self._context = context
         self._runtime = runtime
@@ -104,7 +109,7 @@ class StepTransaction:
             reader = _BlockingReader(self._runtime)
             return new_store(lambda: reader, {}, is_async=False, clock=self._runtime.now)
         context = self._context
-        if not isinstance(context, HookContext) or context.clients is None:
+        if context.clients is None:
             raise ClientUnavailable("only a worker has a store for sync steps: make this one async")
         client = partial(context.clients.of_sync, context.origin)
         # Only a node that has no thread for the step supplies values, which are always current.

@@ -91,7 +91,7 @@ class StepCall(JournaledCall):
     def __init__(
         self,
         journal: Journal,
-        context: object,
+        context: HookContext,
         name: str,
         function: Callable[..., Any],
         arguments: Sequence[Any],
@@ -421,12 +421,12 @@ class StepCall(JournaledCall):
         return self.decode(f'the result of "{self.name}"', data, self._result_type)
 
 
-def _attempt_timeout_s(context: Any) -> float:
+def _attempt_timeout_s(context: HookContext) -> float:
     """Return the time limit of the run's job: its own, or else that of its function."""
     given = (context.delivery.event.headers or {}).get(f"{POLICY_PREFIX}timeout_ms", "")
     if given.isdecimal():
         return int(given) / 1000
-    definition = definition_of(context.usage.function) if isinstance(context, HookContext) else None
+    definition = definition_of(context.usage.function)
     timeout_ms = None if definition is None else definition.policy.timeout_ms
     return inf if timeout_ms is None else timeout_ms / 1000
 

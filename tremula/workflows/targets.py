@@ -8,7 +8,6 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from tremula.jobs.definition import definition_of
 from tremula.jobs.functions import Submittable
 from tremula.jobs.options import split_target
-from tremula.runtime.api.marks import MARK
 from tremula.workflows.types import Workflow
 
 Input = TypeVar("Input")
@@ -49,10 +48,7 @@ def address_of(target: Target) -> tuple[str, str]:
         return split_target(target)
     if job := definition_of(target):
         return job.queue, job.name
-    mark = getattr(target, MARK, None)
-    if mark is None or "queue" not in mark.options:
-        raise TypeError(f'expected a function with @workflow or @job, or "QUEUE/NAME": {target!r}')
-    return mark.options["queue"], mark.options.get("job") or mark.name or target.__name__
+    raise TypeError(f'expected a function with @workflow or @job, or "QUEUE/NAME": {target!r}')
 
 
 def unique_key_of(target: Target, run_id: str) -> str:

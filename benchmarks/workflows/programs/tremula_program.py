@@ -12,6 +12,7 @@ from tremula import (
     TrioClient,
     current_step,
     hook,
+    job,
     open_trio_client,
     start_workflow,
     workflow,
@@ -20,7 +21,8 @@ from tremula import (
 BATCH = 1000
 
 
-async def empty(job: object = None) -> int:
+@job("bench")
+async def empty(context: object = None) -> int:
     return 1
 
 
@@ -98,8 +100,7 @@ async def suspend(client: TrioClient, count: int) -> int:
 
 
 async def main() -> None:
-    jobs = (empty, steps, fan_out, waiter, run_calls, client_calls)
-    functions = {each.__name__: each for each in jobs}
+    functions = [empty, steps, fan_out, waiter, run_calls, client_calls]
     call = partial(trio.from_thread.run, trio_token=trio.lowlevel.current_trio_token())
     async with open_trio_client() as client, trio.open_nursery() as nursery:
         nursery.start_soon(partial(client.work, "bench", functions, concurrency=64))

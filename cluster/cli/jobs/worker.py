@@ -9,7 +9,7 @@ import os
 import signal
 from codecs import getincrementaldecoder
 from functools import partial
-from typing import Annotated
+from typing import Annotated, cast
 
 import trio
 import typer
@@ -20,11 +20,15 @@ from cluster.cli.processes.kept_command import KeptCommand, find_program
 from cluster.features.tracing.export import exporting
 from hooks.jobs import commands
 from tremula.client.api.jobs.handle import Job
-from tremula.client.api.jobs.work.attempt import MARGIN_S
+from tremula.client.api.jobs.options import Functions
+from tremula.client.api.jobs.work.attempt import MARGIN_S, ClaimedAttempt
 from tremula.errors import Rejected
 from tremula.jobs.definition import JobDispatcher
 from tremula.limits.events import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
 from tremula.runtime.api.exceptions import Snooze
+from tremula.runtime.calls.context import JobContext
+from tremula.runtime.calls.outcomes import Failed
+from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.processes.process_tree import GRACE_S, describe_status
 from tremula.runtime.tasks import tracing
 from tremula.values import exact_json
@@ -64,11 +68,13 @@ async def _work(
         # Each command is a process, so `async_concurrency` must not apply.
         run = JobDispatcher(partial(_run, cli, command), policies={})
         with exporting(os.environ, {"tremula.process": "worker"}, cli.out.note):
-            await client.work(queue, run, concurrency=concurrency, worker=worker, grace=grace)
+            functions = cast(Functions, run)  # only our own workers pass a dispatcher
+            await client.work(queue, functions, concurrency=concurrency, worker=worker, grace=grace)
 
 
-async def _run(cli: Cli, command: list[str], job: Job) -> object:
+async def _run(cli: Cli, command: list[str], context: JobContext) -> object:
     """Run one attempt and return the command's output."""
+    job = cast(ClaimedAttempt, context.job).job  # the command follows its lease
     variables = {
         "QUEUE": job.queue, "ID": str(job.id), "NAME": job.name, "ATTEMPT": str(job.attempt),
         "KEY": job.key or "",
@@ -86,8 +92,7 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
         raise Snooze(delay_ms=commands.delay_ms(running.last_line))
     if status != 0:
         why = f": {running.last_line}" if running.last_line else ""
-        await job.fail(describe_status(status) + why)
-        return None
+        return Failed(error_text(describe_status(status) + why))
     if running.printed_bytes > RESULT_BYTES_MAX:
         reason = (
             f"the command printed {running.printed_bytes} bytes, the limit is {RESULT_BYTES_MAX}"

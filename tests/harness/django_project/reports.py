@@ -34,11 +34,6 @@ def download(context: Any, last_attempt: int) -> None:
     raise ConnectionError if context.attempt < last_attempt else KeyError
 
 
-@task(takes_context=True)
-def give_up(context: Any) -> None:
-    context.job.give_up("no")
-
-
 @job_options(timeout="300ms", max_attempts=2, backoff="1ms")
 @task
 async def stall() -> None:

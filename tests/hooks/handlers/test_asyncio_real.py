@@ -142,15 +142,17 @@ def test_a_blocking_worker_runs_asyncio_and_trio_functions(tmp_path: Path) -> No
     """A function that times out has cleaned up before its attempt fails."""
     cleaned: list[str] = []
 
+    @job("q")
     async def new(job: Any) -> object:
         pause = asyncio.sleep(0.001, "asyncio")  # sleep: needs asyncio
-        return await asyncio.gather(job.progress(50), pause)
+        return [job.progress(50), await pause]
 
     @job("q", loop="trio")
     async def old(job: Any) -> str:
         await trio.sleep(0.001)  # sleep: needs trio
         return "trio"
 
+    @job("q")
     async def hangs(job: Any) -> None:
         try:
             await asyncio.Event().wait()
@@ -159,7 +161,7 @@ def test_a_blocking_worker_runs_asyncio_and_trio_functions(tmp_path: Path) -> No
 
     def work() -> None:
         with suppress(Closed):
-            client.work("q", {"new": new, "old": old, "hangs": hangs})
+            client.work("q", [new, old, hangs])
 
     with running_node(tmp_path) as address, open_client(address) as client:
         (worker := threading.Thread(target=work)).start()

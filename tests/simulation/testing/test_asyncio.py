@@ -203,17 +203,18 @@ def test_asyncio_programs_hold_locks_and_work() -> None:
                 await asyncio.sleep(100)
         lost_at.append(asyncio.get_running_loop().time())
 
-    async def double(job: Any) -> int:
-        return await asyncio.sleep(1, 2 * job.payload())
+    @job("numbers")
+    async def double(context: Any, number: int) -> int:
+        return await asyncio.sleep(1, 2 * number)
 
     async def scenario(cluster: Cluster) -> None:
         cluster.spawn("holder", hold)
-        cluster.spawn("worker", lambda client: client.work("numbers", double))
+        cluster.spawn("worker", lambda client: client.work("numbers", [double]))
         await asyncio.sleep(1)
         thaws_at = cluster.now + 8
         cluster.freeze("holder", 8)
         async with cluster.client() as client:
-            assert await (await client.submit("numbers", "double", 21)).wait() == 42
+            assert await (await client.submit(double, 21)).wait() == 42
         assert await cluster.eventually(lambda: lost_at) >= [thaws_at]
 
     SimulatedCluster(0).run(scenario, nodes=1)

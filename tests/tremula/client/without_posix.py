@@ -260,7 +260,8 @@ def main() -> None:
         async with open_client() as client:
             assert (await client.get("k")).value == b"v"
 
-    def stop(job: tremula.Job) -> None:
+    @tremula.job("q", name="j")
+    def stop(job: tremula.JobContext) -> None:
         print(job.content())
         signal.raise_signal(signal.SIGINT)
 
@@ -275,7 +276,7 @@ def main() -> None:
         echo = tremula.hook("echo", name="echo")(lambda context: None)
         with client.hook_worker(echo):
             client.call(echo, timeout="60s")
-        client.work("q", stop)
+        client.work("q", [stop])
     asyncio.run(read(tremula.open_asyncio_client))
     trio.run(read, tremula.open_trio_client)
 

@@ -212,13 +212,6 @@ def test_an_expired_task_says_so(tasks: Any) -> None:
     assert result.errors[-1].traceback.startswith("Expired")
 
 
-def test_a_task_that_fails_its_job_signals_no_success(log: Path) -> None:
-    """Django logs each signal."""
-    result = finished(import_module("tests.harness.django_project.reports").give_up.enqueue())
-    states = [line.split()[-1] for line in log.read_text().splitlines() if result.id in line]
-    assert (result.status, states) == ("FAILED", ["state=RUNNING"])
-
-
 def test_duplicates_in_the_outbox_share_a_result(tasks: Any, report: Any) -> None:
     """Each id can be read before and after its delivery."""
     with transaction.atomic():

@@ -11,7 +11,7 @@ from tests.harness.waiting import TIMEOUT_S
 
 PROGRAM = """
 import asyncio, os, signal
-from tremula import on_shutdown, on_startup, open_asyncio_client, open_client
+from tremula import job, on_shutdown, on_startup, open_asyncio_client, open_client
 
 @on_startup
 async def connect():
@@ -21,7 +21,8 @@ async def connect():
 
 on_shutdown(lambda: print("stop"))
 
-async def use(job):
+@job("callbacks")
+async def use(context):
     print("job", loop is asyncio.get_running_loop())
     os.kill(os.getpid(), signal.SIGTERM)
 
@@ -30,13 +31,13 @@ async def main(connects):
         await connect()
     async with open_asyncio_client() as client:
         await client.submit("callbacks", "use")
-        await client.work("callbacks", use)
+        await client.work("callbacks", [use])
 
 with open_client() as client:
     client.submit("callbacks", "use")
     for divisor in (0, 1):
         try:
-            client.work("callbacks", use)
+            client.work("callbacks", [use])
         except ZeroDivisionError:
             print("refused")
 asyncio.run(main(False))

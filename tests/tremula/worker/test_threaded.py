@@ -58,22 +58,3 @@ def test_a_segfault_makes_only_its_own_job_dead(
             until_sync(lambda: worker.process.poll() or have_ended())
         (tmp_path / "go").touch()
     assert states() == ["completed", "dead", "completed", "completed"]
-
-
-LOGS_LATE = """
-import logging, tremula
-def work(job):
-    job.complete()
-    logging.getLogger("shop").info("cleaned up")
-with tremula.open_client() as client:
-    client.work("late", work)
-"""
-
-
-def test_records_after_the_outcome_go_to_the_workers_log(
-    address: str, client: Client, tmp_path: Path
-) -> None:
-    """`complete` commits immediately, which closes the job's log."""
-    client.submit("late", "work")
-    with WorkerProcess(address, tmp_path, "-c", LOGS_LATE) as worker:
-        worker.wait_for("its log lacks: INFO shop: cleaned up")

@@ -62,7 +62,7 @@ def work(options: argparse.Namespace, cases: dict[str, Case]) -> None:
 
     async def serve(open_client: Any) -> None:
         async with open_client(options.endpoint, options=CLIENT_OPTIONS) as client:
-            await client.work(QUEUE, functions, concurrency=SLOTS)
+            await client.work(QUEUE, list(functions.values()), concurrency=SLOTS)
 
     if options.runtime == "asyncio":
         asyncio.run(serve(tremula.open_asyncio_client))

@@ -98,7 +98,7 @@ async def test_only_typed_readers_get_the_zone(endpoint: str) -> None:
 
     @job("zones")
     def untyped(job: Any) -> Any:
-        assert job.leased.content() == job.leased.payload() == json.loads(job.leased.data)
+        assert job.content() == json.loads(job.data)
         return job.content()
 
     @workflow("zones")

@@ -107,7 +107,7 @@ def test_asyncio_tasks_wait_and_work_concurrently(endpoint: str) -> None:
             return await asyncio.gather(*(run.step("each", abs, -n) for n in range(3)))
 
         async with tremula.open_asyncio_client(endpoint) as client:
-            worker = asyncio.create_task(client.work("asyncio", flow))
+            worker = asyncio.create_task(client.work("asyncio", [flow]))
             assert await (await client.start_workflow(flow)).wait(timeout=LONG) == [0, 1, 2]
             worker.cancel()
 

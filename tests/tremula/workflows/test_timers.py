@@ -191,7 +191,7 @@ def test_timers_fire_on_real_loops(endpoint: str, run_loop: Any) -> None:
 
     async def main() -> Any:
         async with tremula.open_asyncio_client(endpoint) as client:
-            worker = asyncio.create_task(client.work(queue, flow))
+            worker = asyncio.create_task(client.work(queue, [flow]))
             try:
                 return await (await client.start_workflow(flow)).wait(timeout=LONG)
             finally:

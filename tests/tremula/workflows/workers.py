@@ -29,9 +29,9 @@ async def working(
     endpoint: str, *functions: Any, token: str | None = None
 ) -> AsyncIterator[TrioClient]:
     """Run a worker for functions of one queue, and yield its client."""
-    by_name = {address_of(each)[1]: each for each in functions}
+    queue, _ = address_of(functions[0])
     async with connect(endpoint, token) as client, trio.open_nursery() as tasks:
-        tasks.start_soon(partial(client.work, address_of(functions[0])[0], by_name, concurrency=8))
+        tasks.start_soon(partial(client.work, queue, functions, concurrency=8))
         yield client
         tasks.cancel_scope.cancel()
 
@@ -53,7 +53,7 @@ def run_on_asyncio(endpoint: str, function: Any, scenario: Any = None) -> Any:
 
     async def main() -> Any:
         async with tremula.open_asyncio_client(endpoint) as client:
-            worker = asyncio.create_task(client.work(address_of(function)[0], function))
+            worker = asyncio.create_task(client.work(address_of(function)[0], [function]))
             try:
                 handle = await client.start_workflow(function)
                 return await (scenario(handle) if scenario else handle.wait(timeout=LONG))

@@ -69,9 +69,6 @@ class JobForms(Protocol):
     ) -> Any:
         """Return the source of `job.client`, which the caller must close."""
 
-    def JobInThread(self, job: Any) -> object:
-        """Return the blocking form of a job."""
-
     def real_clock(self) -> trio.abc.Clock:
         """Return a clock that keeps running when a test freezes time."""
 

@@ -18,10 +18,9 @@ from tremula.client.facades.proxy import (
     wait_for_result,
 )
 from tremula.runtime.api.context import Log
-from tremula.runtime.calls.context import LeasedJobType
 
 
-class JobFacade(Proxy[Job], metaclass=LeasedJobType):
+class JobFacade(Proxy[Job]):
     """A job leased to this worker; see `tremula.client.api.jobs.handle.Job`."""
 
     complete = SharedMethod(Job.complete)
@@ -43,7 +42,7 @@ class JobFacade(Proxy[Job], metaclass=LeasedJobType):
     idempotency_key = SharedAttribute[str]()
     """A string that is the same for all attempts, for deduplication in other systems."""
     log = SharedAttribute[Log]()
-    """Writes to the worker's log and, inside a function of `work`, to the job's."""
+    """Writes to the worker's log."""
     key = SharedAttribute[str | None]()
     """Its ordering key."""
     headers = SharedAttribute[dict[str, str]]()
@@ -73,10 +72,6 @@ class JobFacade(Proxy[Job], metaclass=LeasedJobType):
     def content(self) -> Any:
         """Return the submitted data, decoded as by `HookContext.content`."""
         return self._target.content()
-
-    def payload(self) -> Any:
-        """Return the payload, decoded if it is JSON and as bytes if not."""
-        return self._target.payload()
 
 
 class BlockingJob(JobFacade, BlockingForm):

@@ -84,6 +84,12 @@ def hook(
     """
     if callable(pattern):
         raise TypeError("@hook needs its parentheses: @hook() or @hook(PATTERN)")
+    return _marker(pattern, name, loop, options)
+
+
+def _marker(
+    pattern: str | None, name: str | None, loop: Loop | None, options: Mapping[str, object]
+) -> Callable[[_F], _F]:
     given = given_options(options)
     if pattern is None and "keys" in given:
         pattern = KEY_CHANGED
@@ -165,22 +171,12 @@ class JobDecorator(Protocol):
     ) -> JobFunction[_P, _R, _R]: ...
 
 
-@overload
 def job(
     queue: str,
     names: str | None = None,
     *,
     retry_on: _Errors | None = None,
     **options: Unpack[JobSettings],
-) -> JobDecorator: ...
-@overload
-def job(queue: str, *, pattern: str, **options: Any) -> JobDecorator: ...
-def job(
-    queue: str,
-    names: str | None = None,
-    *,
-    retry_on: _Errors | None = None,
-    **options: Any,
 ) -> JobDecorator:
     """Define a job: a sync or async function of a `JobContext` and typed arguments.
 
@@ -193,12 +189,13 @@ def job(
     retried = None if retry_on is None else exception_classes(retry_on)
     isolation = options.pop("isolation", None)
     injected = options.pop("injected", None)
-    keep_ms = None if "pattern" in options else parse_keep(options.pop("keep", None))
+    keep_ms = parse_keep(options.pop("keep", None))
     defaults, for_handler = _split_options(options)
     overlap = _parse_overlap(options)
-    # With a pattern it is a handler of events, whose position the option keeps.
-    renamed_from = None if "pattern" in options else for_handler.pop("renamed_from", None)
-    mark = hook(queue=queue, job=names, **for_handler)
+    renamed_from = for_handler.pop("renamed_from", None)
+    address = {"queue": queue} if names is None else {"queue": queue, "job": names}
+    name, loop = for_handler.pop("name", None), for_handler.pop("loop", None)
+    mark = _marker(None, name, loop, dict(**address, **for_handler))
 
     def define(function: Any) -> Any:
         if isinstance(function, staticmethod | classmethod):  # they hand out the function inside
@@ -250,9 +247,7 @@ def _report_invalid_options(name: str, defaults: Mapping[str, Any]) -> None:
 
 
 def _split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the defaults for submissions, and the arguments for `hook`. Both have the timeout."""
-    if "pattern" in options:  # it handles events, so `priority` and `debounce` are a handler's
-        return {}, dict(options)
+    """Return the defaults for submissions, and the handler's options. Both have the timeout."""
     defaults = {name: options[name] for name in options if name in JobOptions.__annotations__}
     if defaults.get("concurrency_key") is None:
         defaults.pop("concurrency", None)

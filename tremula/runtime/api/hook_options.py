@@ -62,7 +62,6 @@ class HookKeywords(HookOptions, total=False):
     retry_pauses: Sequence[Duration] | None  # `backoff`
     rate_limit: str | None  # `rate`
     rate_limit_per_key: str | None  # `rate_per_key`
-    job: str | None  # with `queue` and no pattern: the `names` of `@job`
     timeout_ms: int | None  # `timeout` in milliseconds
     retry_for_ms: int | None  # `retry_for` in milliseconds
     backoff_max_ms: int | None  # `backoff_max` in milliseconds

@@ -9,7 +9,7 @@ that commit with it). The subclasses hold what differs between hooks and jobs.
 
 import inspect
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import FrozenInstanceError, replace
 from typing import Any, ClassVar, Final, Self
 
@@ -51,7 +51,7 @@ from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import SCALARS, call_blocking, errors_in, resolve
 from tremula.runtime.tasks.clock import current_clock
 from tremula.runtime.tasks.wrong_loop import WrongLoop
-from tremula.values.hazards import HazardError, refusal_behind
+from tremula.values.hazards import refusal_behind
 from tremula.values.read_sets import CHECK
 
 _OUTCOME_ERRORS: Final = (Retry, Snooze, GiveUp)
@@ -199,7 +199,7 @@ class _Attempt:
                 self._on_late_end()
             if self._entered is not None:
                 self._exit_middleware(self._entered, error if is_stopped else None)
-            self._finish(has_raised=error is not None and not is_stopped)
+            self._finish()
             usage = self._context.usage
             if not is_stopped and (postponed := store.postponement(usage.store)):
                 delay_ms = postponement.report(postponed, current_clock()())
@@ -218,7 +218,7 @@ class _Attempt:
     def _on_late_end(self) -> None:
         """An async function has ended after its timeout. It may have caught its cancellation."""
 
-    def _finish(self, *, has_raised: bool) -> None:
+    def _finish(self) -> None:
         if self._context.exchange and not isinstance(self.outcome, Postponed):
             self.outcome = replace(self.outcome, exchange=self._context.exchange[-1])
 
@@ -306,7 +306,7 @@ class _HookAttempt(_Attempt):
             _raise_if_outcome(returned)
             self.outcome = hook_results.outcome_of(self._function, self._context.delivery, returned)
 
-    def _finish(self, *, has_raised: bool) -> None:
+    def _finish(self) -> None:
         """If the hook has refused a `client.call`, succeed with that refusal as the result.
 
         The middleware has already seen it as an exception.
@@ -345,8 +345,8 @@ class _JobAttempt(_Attempt):
         job = self._context
         definition = definition_of(function)
         if definition is None:
-            is_hook = job.leased is None and hasattr(function, MARK)  # as in `@hook(queue=...)`
-            return call_hook(function, job) if is_hook else function(job.leased or job)
+            # A `[[hooks.handlers]]` table can give a queue to a function with `@hook`.
+            return call_hook(function, job) if hasattr(function, MARK) else function(job)
         if not definition.arguments:
             return function(job)
         if job.event.is_erased:
@@ -358,27 +358,11 @@ class _JobAttempt(_Attempt):
         return function(job, *bound.args, **bound.kwargs)
 
     def accept(self, returned: object) -> None:
-        # A call of `job.complete`, `job.fail` or the like overrides the return value.
-        decided = self._context.decided
-        if decided:
-            returned = decided[0]
-            decided.clear()
         _raise_if_outcome(returned)
         if isinstance(returned, Outcome):
             self.outcome = returned
         elif returned is not None:
             self.outcome = job_outcome(self._function, self._context, returned)
-
-    def _finish(self, *, has_raised: bool) -> None:
-        if has_raised and self._context.decided:  # an exception cannot undo `job.complete`
-            raised = self.outcome
-            try:
-                with suppress(Refused):
-                    self.accept(None)
-                    self.check_hazards()
-                    log_failure(self._context, raised)
-            except (HazardError, PutPostponed) as error:
-                self.outcome = self._failure(error)
 
     def _failure(self, error: BaseException) -> Failed:
         failed = failure_of(error, error_text)

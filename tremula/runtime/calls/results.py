@@ -53,7 +53,7 @@ def hook_outcome(returned: object) -> Outcome:
     return Succeeded(tuple(returned))
 
 
-def job_outcome(function: Callable[..., Any], job: JobContext, returned: object) -> Outcome:
+def job_outcome(function: Callable[..., Any], job: JobContext, returned: Any) -> Outcome:
     """Convert what a job has returned. Raises Refused."""
     effects: list[Effect] = []
     if isinstance(returned, WithEffects):
@@ -61,8 +61,8 @@ def job_outcome(function: Callable[..., Any], job: JobContext, returned: object)
         returned = returned.result
         if not are_effects(effects):
             raise Refused("the result cannot be stored: expected WithEffects(result, effects)")
-    elif only_effects := _effects_of(returned):
-        return Succeeded(tuple(only_effects))
+    elif are_effects(returned) and returned:
+        return Succeeded(tuple(as_list(returned)))
     try:
         return Succeeded(tuple(effects), result=encode_job_result(function, returned))
     except HazardError:
@@ -74,20 +74,6 @@ def job_outcome(function: Callable[..., Any], job: JobContext, returned: object)
                 " WithEffects(result, effects)"
             ) from None
         return without_result(job.event.headers, job.log, error, effects)
-
-
-def _effects_of(returned: object) -> list[Effect] | None:
-    """Return the effects, or None for a result. All but the first may be `[name, arguments]`."""
-    effects = []
-    for item in returned if isinstance(returned, list | tuple) else [returned]:
-        match item:
-            case Effect():
-                effects.append(item)
-            case [str(name), [*arguments]] if effects:
-                effects.append(Effect(name, tuple(arguments)))
-            case _:
-                return None
-    return effects
 
 
 def result_type(function: object) -> Any:

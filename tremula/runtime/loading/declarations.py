@@ -34,7 +34,10 @@ def unstacked(function: Function) -> Iterator[Function]:
 
 def declares_job(function: Function) -> bool:
     """Return whether a function's top decorator is `@job`, and not a `@hook` above that."""
-    return is_job(function) and "queue" in getattr(function, MARK).options
+    if not is_job(function):
+        return False
+    mark: Mark = getattr(function, MARK)
+    return "queue" in mark.options and mark.pattern is None
 
 
 def marked(module: ModuleType) -> Iterator[tuple[str, Function]]:

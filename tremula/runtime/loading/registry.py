@@ -27,8 +27,8 @@ from tremula.runtime.api.hook_group import (
 from tremula.runtime.api.marks import MARK, Mark, function_name
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.payloads import missing_context, validate_hook
-from tremula.runtime.loading.declarations import marked
-from tremula.runtime.loading.routes import policy_of
+from tremula.runtime.loading.declarations import declares_job, marked
+from tremula.runtime.loading.routes import policy_of, unknown_option
 from tremula.runtime.processes.frames import pack
 
 Function = Callable[..., object] | Callable[..., Awaitable[object]]
@@ -70,6 +70,15 @@ def _check(function: Function, where: str, options: Mapping[str, object]) -> Non
         raise ValueError(f"{where} {problem}")
     if problem := missing_context(function):  # only the annotation may be wrong
         log.warning("%s %s", where, problem)
+
+
+def _check_queue(function: Function, where: str, mark: Mark) -> None:
+    """Keep `@job` and `@hook` apart, because the options of both become one kind of table."""
+    if declares_job(function):
+        if problem := unknown_option(function):
+            raise ValueError(f"{where}: {problem}")
+    elif "queue" in mark.options and mark.options.get("execution_mode") != "job":
+        raise ValueError(f'{where}: queue requires execution_mode="job"')
 
 
 class BuiltIn(Protocol):
@@ -126,6 +135,7 @@ class Registry:
         policy = policy_of(function)
         if group is None:
             _check(function, where, options)
+            _check_queue(function, where, mark)
             self.functions[handler_id] = function
             members = reset_of(handler_id, function)
         else:

@@ -17,12 +17,18 @@ def checked_definition(function: Callable[..., Any]) -> JobDefinition:
         raise TypeError(f"{function!r} has neither @job nor @workflow")
     if problem := validate_function(function):
         raise TypeError(f"{definition.name} {problem}")
+    if problem := unknown_option(function):
+        raise TypeError(f"{definition.name}: {problem}")
+    return definition
+
+
+def unknown_option(function: Callable[..., Any]) -> str | None:
+    """Return a message if the `@job` of a function has an unknown option."""
     known = [*JobSettings.__annotations__, "queue", "job", "retry_on"]
     for option in getattr(function, MARK).options:
         if option not in known:
-            hint = did_you_mean(option, known)
-            raise TypeError(f'{definition.name}: there is no option "{option}"{hint}')
-    return definition
+            return f'there is no option "{option}"{did_you_mean(option, known)}'
+    return None
 
 
 def stacked_jobs(function: Callable[..., Any]) -> dict[str, Callable[..., Any]]:

@@ -10,7 +10,7 @@ Each job's payload is its *plan*: for how many ticks the function works, and how
 import logging
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import trio
 
@@ -24,12 +24,13 @@ from simulation.node.workloads.handler_checks import SELECTOR, add_labels, is_se
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
-from tremula.client.api.jobs.handle import Job
 from tremula.client.api.jobs.work import worker as job_worker
+from tremula.client.api.jobs.work.attempt import ClaimedAttempt
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import job
 from tremula.runtime.api.exceptions import GiveUp, Snooze
+from tremula.runtime.calls.context import JobContext
 from tremula.runtime.loading.registry import Registry
 
 PRODUCER, WORKERS = 930, (931, 932)  # client numbers; each number is a simulated host
@@ -92,7 +93,7 @@ class JobHandlers(ClientsWorkload):
                 raise self._violation(
                     f"{machine.name} runs a job although the selector excludes it"
                 )
-            node, plan = machine.node, context.payload()
+            node, plan = machine.node, context.content()
             assert node is not None, "it runs this handler"
             run = FunctionRun(
                 ON_NODES, context.revision, context.fencing_token, context.attempt,
@@ -112,11 +113,14 @@ class JobHandlers(ClientsWorkload):
     async def _work(self, number: int, random: Random) -> None:
         """Run successive worker processes, stopping each one while the faults last."""
 
-        async def function(job: Job) -> object:
-            plan = job.payload()
-            token, worker = job.delivery.token, str(number)
-            run = FunctionRun(ON_CLIENTS, job.id, token, job.attempt, worker, plan["timeout_ms"])
-            return await self._run(run, plan, 2, job.cancelling.is_set)
+        @job(ON_CLIENTS, ">", keep="1h")  # as the model of jobs expects
+        async def function(context: JobContext) -> object:
+            plan, token = context.content(), context.fencing_token
+            run = FunctionRun(
+                ON_CLIENTS, context.id, token, context.attempt, str(number), plan["timeout_ms"]
+            )
+            claimed = cast(ClaimedAttempt, context.job).job  # `cancelled` includes a lost lease
+            return await self._run(run, plan, 2, claimed.cancelling.is_set)
 
         options: Any = {"concurrency": 2, "grace": f"{CANCEL_TICKS * TICK_MS}ms"}
         while True:
@@ -127,7 +131,7 @@ class JobHandlers(ClientsWorkload):
                 if trio.current_time() + life_s < self.world.options.safety_s:
                     self.world.site.scheduler.after(life_s, stop.set)
                 async with self.world.open_client(number, random) as client:
-                    await job_worker.work(client, ON_CLIENTS, function, stop, options)
+                    await job_worker.work(client, ON_CLIENTS, [function], stop, options)
 
     async def _run(
         self,

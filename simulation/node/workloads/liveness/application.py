@@ -36,7 +36,7 @@ def register(
         return await function(context)
 
     async def run_job(context: HookContext) -> Effect:
-        return await serve(context.topic, context.payload())
+        return await serve(context.topic, context.content())
 
     registry.add(hook(**HOOK, **options)(handle))
     registry.add(job(NAME, "probe", name="probe_jobs")(run_job))
@@ -48,12 +48,13 @@ async def work(client: Client, name: str) -> None:
     async def handle(request: AttemptRequest, delivery: Delivery) -> Outcome:
         return Succeeded((await serve(delivery.topic, delivery.order_key),))
 
-    async def run_job(claimed: Any) -> Effect:
-        return await serve(claimed.name, claimed.payload())
+    @job(NAME, "probe")
+    async def run_job(context: HookContext) -> Effect:
+        return await serve(context.topic, context.content())
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(HookWorker([HOOK], handle, name=name).serve, client)
-        await job_worker.work(client, NAME, run_job, trio.Event(), {"concurrency": 4})
+        await job_worker.work(client, NAME, [run_job], trio.Event(), {"concurrency": 4})
 
 
 async def serve(topic: str, key: str) -> Effect:

@@ -18,6 +18,7 @@ from tests.harness.gateways import gateway_process
 from tests.harness.ports import free_port_numbers
 from tests.harness.waiting import until, until_sync
 from tests.hooks.workers.teams import Worker
+from tremula import job
 from tremula.client import ClientOptions, open_trio_client
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.effects import put
@@ -215,7 +216,7 @@ def test_a_partitioned_consumer_reports_effects_without_a_grant(cluster: Cluster
 def test_a_worker_without_its_grant_raises(cluster: Cluster, grant: str) -> None:
     """It does not wait for jobs that it can never take."""
     with cluster.client(grant) as client, pytest.raises(Forbidden):
-        client.work("mail", print)
+        client.work("mail", [job("mail", name="send")(lambda context: None)])
 
 
 def test_a_waiting_worker_raises_when_its_token_is_revoked(cluster: Cluster) -> None:

@@ -56,8 +56,8 @@ async def work(queue, token, functions):
 
 async def main():
     async with trio.open_nursery() as tasks:
-        tasks.start_soon(work, "flows", sys.argv[2], {"flow": flow})
-        tasks.start_soon(work, "kids", sys.argv[3], {"kid": kid, "is_paid": is_paid})
+        tasks.start_soon(work, "flows", sys.argv[2], [flow])
+        tasks.start_soon(work, "kids", sys.argv[3], [kid, is_paid])
 
 trio.run(main)
 """

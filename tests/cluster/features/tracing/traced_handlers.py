@@ -2,7 +2,7 @@
 
 import sys
 
-from tremula import Effect, HookContext, Job, hook, job, open_client, publish, submit
+from tremula import Effect, HookContext, hook, job, open_client, publish, submit
 
 SECRET = "a-value-that-no-span-may-contain"
 
@@ -34,7 +34,8 @@ def main(endpoint: str) -> None:
     trace.set_tracer_provider(provider)
     tracer = trace.get_tracer("shop")
 
-    def send(job: Job) -> list[Effect]:
+    @job("mail")
+    def send(context: HookContext) -> list[Effect]:
         with tracer.start_as_current_span("smtp"):
             client.publish("smtp.used", b"")
         return [publish("mail.sent", SECRET)]
@@ -42,7 +43,7 @@ def main(endpoint: str) -> None:
     with open_client(endpoint) as client:
         with tracer.start_as_current_span("checkout"):
             client.put(f"orders/{SECRET}", SECRET)
-        client.work("mail", send)
+        client.work("mail", [send])
 
 
 if __name__ == "__main__":

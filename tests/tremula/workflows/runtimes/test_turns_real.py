@@ -51,7 +51,7 @@ def run_together(endpoint: str, function: Any, count: int) -> list[Any]:
     async def main() -> list[Any]:
         async with open_asyncio_client(endpoint) as client:
             handles = await client.submit_many([start_workflow(function) for _ in range(count)])
-            worker = asyncio.create_task(client.work("turns", function, concurrency=count))
+            worker = asyncio.create_task(client.work("turns", [function], concurrency=count))
             try:
                 return [await each.wait(timeout=LONG) for each in handles]
             finally:

@@ -31,9 +31,8 @@ from tremula.lazy_imports import trio
 from tremula.limits.events import LARGE_RESULT_BYTES, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
 from tremula.runtime.api.context import Log
 from tremula.runtime.api.exceptions import GiveUp, Snooze, retry_delay_ms
-from tremula.runtime.calls.context import LeasedJobType
 from tremula.runtime.calls.hazard_reporter import HazardReporter
-from tremula.runtime.calls.logs import CURRENT, WorkerLog
+from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.logs import log as log
 from tremula.runtime.calls.outcomes import (
     DONE,
@@ -95,7 +94,7 @@ class JobHolder(Protocol):
         """Send a request through the worker's client."""
 
 
-class Job(metaclass=LeasedJobType):
+class Job:
     """A job leased to this worker."""
 
     __slots__ = (
@@ -156,9 +155,8 @@ class Job(metaclass=LeasedJobType):
 
     @property
     def log(self) -> Log:
-        """Writes to the worker's log and, inside a function of `work`, to the job's."""
-        context = CURRENT.get()
-        return WorkerLog(self.id, context.job if context and context.revision == self.id else None)
+        """Writes to the worker's log."""
+        return WorkerLog(self.id, None)
 
     @property
     def is_suspect(self) -> bool:
@@ -216,17 +214,13 @@ class Job(metaclass=LeasedJobType):
 
         return publisher.job_content(bytes(self._payload), self.content_type)
 
-    def payload(self) -> Any:
-        """Return the payload, decoded if it is JSON and as bytes if not."""
-        return zoned_json.loads(self._payload) if self.content_type == JSON else self.data
-
     async def complete(self, result: object = None, effects: Iterable[Effect] = ()) -> None:
         """Complete the job, and apply `effects` (writes, events, jobs) atomically, exactly once.
 
         `result` is a JSON value or bytes, for clients that wait for the job. Raises Fenced if
         another worker has the job. Raises Rejected if the effects were rejected: none is applied,
         and the job is dead with the reason. Raises LimitExceeded or Malformed if the result cannot
-        be stored. If that ends the job's function or `with` block, it completes without a result.
+        be stored. If that ends the job's `with` block, it completes without a result.
         """
         kept, verdict = self._encode(result, effects)
         if kept and verdict and verdict.size_bytes > LARGE_RESULT_BYTES:
@@ -260,7 +254,7 @@ class Job(metaclass=LeasedJobType):
 
     def settle_nowait(self, outcome: Outcome) -> None:
         """Settle the job without waiting. Raises only for effects that cannot be sent."""
-        # If the function has failed only because `complete` refused its result, the work is done.
+        # If the block has failed only because `complete` refused its result, the work is done.
         if self._unstored and isinstance(outcome, Failed) and outcome.cause is self._unstored[0]:
             outcome = self._without_result(*self._unstored)
         try:

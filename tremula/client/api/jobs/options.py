@@ -1,6 +1,6 @@
 """The argument types of `Client.work` and `Client.hook_worker`."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from tremula.runtime.api.hook_group import HookGroup
 
 Function = Callable[..., Any]
-Functions = Function | Sequence[Function] | Mapping[str, Function]
+Functions = Sequence[Function]
 type HookSource = Function | HookGroup | ModuleType
 
 

@@ -4,11 +4,13 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import pytest
 import trio
 
+import tremula
 from tests.hooks.callable_kinds import NOT_RUN, REFUSED, runnable
 from tremula.client import asyncio as asyncio_client
 from tremula.client import blocking, open_client
@@ -18,31 +20,31 @@ from tremula.errors import Closed, JobFailed, Malformed
 Functions = dict[str, Callable[[Any], Any]]
 
 
+def _jobs(queue: str, functions: Functions) -> list[Any]:
+    """Declare copies, because a decorator marks the callable itself."""
+    return [tremula.job(queue, name=name)(partial(each)) for name, each in functions.items()]
+
+
 def _work(job: Any) -> object:
     assert job.progress(50)
     return _result(job)
 
 
 async def _async_work(job: Any) -> object:
-    assert await job.progress(50)
+    assert await job.request("get", ["missing"]) is None
     return _result(job)
 
 
 def _result(job: Any) -> object:
-    if job.payload() == "raise":
+    if job.content() == "raise":
         raise ValueError("it ran")
     return job.name
-
-
-async def _in_block(job: Any) -> None:
-    async with job:
-        await job.complete("in block")
 
 
 def _blocking(endpoint: str, functions: Functions, stop: threading.Event) -> None:
     def work() -> None:
         with suppress(Closed):
-            client.work("blocking", functions)
+            client.work("blocking", _jobs("blocking", functions))
 
     with blocking.open_client(endpoint) as client:
         thread = threading.Thread(target=work)
@@ -57,7 +59,8 @@ def _asyncio(endpoint: str, functions: Functions, stop: threading.Event) -> None
 
     async def main() -> None:
         async with asyncio_client.open_client(endpoint) as client:
-            task = asyncio.create_task(client.work("asyncio", functions | {"task": returns_task}))
+            jobs = _jobs("asyncio", functions | {"task": returns_task})
+            task = asyncio.create_task(client.work("asyncio", jobs))
             await asyncio.to_thread(stop.wait)
             task.cancel()
 
@@ -67,7 +70,7 @@ def _asyncio(endpoint: str, functions: Functions, stop: threading.Event) -> None
 def _trio(endpoint: str, functions: Functions, stop: threading.Event) -> None:
     async def main() -> None:
         async with open_client(endpoint) as client, trio.open_nursery() as nursery:
-            nursery.start_soon(client.work, "trio", functions)
+            nursery.start_soon(client.work, "trio", _jobs("trio", functions))
             await trio.to_thread.run_sync(stop.wait)
             nursery.cancel_scope.cancel()
 
@@ -90,13 +93,13 @@ def _worker(endpoint: str, kind: str, functions: Functions) -> Iterator[None]:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["blocking", "asyncio", "trio"])
 def test_a_job_ends_as_the_wrapped_work_does(endpoint: str, kind: str) -> None:
-    """Async code can await the job's methods even if a sync wrapper received the job."""
+    """Async code can await the job's requests even if a sync wrapper received the job."""
     wrappers = runnable(_work, _async_work)
     bad_effects: Functions = {
         "effect_in_result": lambda job: {"sent": put("k", "v")},
         "effect_and_value": lambda job: [put("k", "v"), 1],
     }
-    functions = wrappers | NOT_RUN | bad_effects | {"block": lambda job: _in_block(job)}
+    functions = wrappers | NOT_RUN | bad_effects
     with blocking.open_client(endpoint) as client, _worker(endpoint, kind, functions):
 
         def run(name: str, payload: str = "") -> object:
@@ -106,7 +109,6 @@ def test_a_job_ends_as_the_wrapped_work_does(endpoint: str, kind: str) -> None:
             assert run(name) == name
             with pytest.raises(JobFailed, match="it ran"):
                 run(name, "raise")
-        assert run("block") == "in block"
         for name in NOT_RUN:
             with pytest.raises(JobFailed, match="has not run"):
                 run(name)
@@ -122,4 +124,4 @@ def test_a_callable_that_can_never_run_is_refused(endpoint: str, name: str) -> N
         blocking.open_client(endpoint) as client,
         pytest.raises(Malformed, match=r"instead of yield|pass an instance"),
     ):
-        client.work("refused", {"send": REFUSED[name]})
+        client.work("refused", _jobs("refused", {"send": REFUSED[name]}))

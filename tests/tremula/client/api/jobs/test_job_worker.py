@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,17 +18,22 @@ import trio
 import tremula
 from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S, until, until_sync
+from tremula import JobContext
 from tremula.client import asyncio as in_asyncio
 from tremula.client import blocking
 from tremula.client.api.jobs.member import _JobIntake
-from tremula.client.blocking import BlockingClient, BlockingJob
+from tremula.client.blocking import BlockingClient
 from tremula.client.connection.connector import Endpoint
 from tremula.client.effects import put, submit
 from tremula.errors import Closed, JobFailed
-from tremula.runtime.api.decorators import hook
 from tremula.runtime.api.exceptions import GiveUp, Snooze, Stopped
 
 LONG = f"{TIMEOUT_S:.0f}s"
+
+
+def any_job(queue: str, function: Callable[[Any], Any]) -> Any:
+    """Declare a copy of a function for all jobs of a queue."""
+    return tremula.job(queue, ">")(partial(function))
 
 
 class Worker:
@@ -37,7 +43,7 @@ class Worker:
         self.client = blocking.open_client([host_and_port])
         self._threads: list[threading.Thread] = []
 
-    def start(self, queue: str, functions: Any, **options: Any) -> None:
+    def start(self, queue: str, *functions: Any, **options: Any) -> None:
         def work() -> None:
             try:
                 self.client.work(queue, functions, **options)
@@ -68,22 +74,22 @@ def client(worker: Worker) -> BlockingClient:
 
 
 def test_functions_are_selected_by_job_name(worker: Worker, client: BlockingClient) -> None:
-    """A function returns a value or effects. An unknown job name fails with a suggestion."""
+    """A function returns a value or effects."""
 
-    def square(job: BlockingJob) -> int:
+    @tremula.job("named")
+    def square(job: JobContext) -> int:
         assert job.progress(50)
-        return int(job.payload()) ** 2
+        return int(job.content()) ** 2
 
+    @tremula.job("named")
     async def later(job: Any) -> list[Any]:
         return [put("w", "1"), submit(job.queue, "square", 3)]
 
     client.queue("named").define(max_attempts=1)
-    worker.start("named", {"square": square, "later": later}, concurrency=4)
+    worker.start("named", square, later, concurrency=4)
     assert client.submit("named", "square", 12).wait() == 144
     client.submit("named", "later").wait()
     assert client.get("w") is not None
-    with pytest.raises(JobFailed, match='no function for "squire"; did you mean "square"'):
-        client.submit("named", "squire").wait()
 
 
 @pytest.mark.parametrize(
@@ -102,12 +108,12 @@ def test_a_function_that_raises_fails_its_job(
 ) -> None:
     """The job fails with the error, and the worker continues with the next job."""
 
-    def fail(job: BlockingJob) -> None:
-        if job.payload():
+    def fail(job: JobContext) -> None:
+        if job.content():
             raise error
 
     def on(loop: Any) -> Any:
-        @hook(loop=loop)
+        @tremula.job(queue, name=loop, loop=loop)
         async def fail_async(job: Any) -> None:
             fail(job)
 
@@ -115,9 +121,8 @@ def test_a_function_that_raises_fails_its_job(
 
     queue = f"raises{type(error).__name__}"
     client.queue(queue).define(max_attempts=1)
-    functions = {"sync": fail, "trio": on("trio"), "asyncio": on("asyncio")}
-    worker.start(queue, functions)
-    for name in functions:
+    worker.start(queue, tremula.job(queue, name="sync")(fail), on("trio"), on("asyncio"))
+    for name in ("sync", "trio", "asyncio"):
         failed = client.submit(queue, name, 1)
         client.submit(queue, name, 0).wait(timeout="90s")
         with pytest.raises(JobFailed) as raised:
@@ -129,34 +134,22 @@ def test_a_function_can_snooze_its_job(worker: Worker, client: BlockingClient) -
     """The snoozed attempt does not count."""
     ready: list[bool] = []
 
-    def early(job: BlockingJob) -> int:
+    def early(job: JobContext) -> int:
         if not ready:
             ready.append(True)
             raise Snooze("50ms")
         return int(job.attempt)
 
-    worker.start("early", early)
+    worker.start("early", any_job("early", early))
     assert client.submit("early", "any", max_attempts=1).wait() == 1
 
 
 def test_an_unserializable_result_is_dropped(worker: Worker, client: BlockingClient) -> None:
     """The job completes without a result and is not run again."""
-    worker.start("odd", lambda job: object())
+    worker.start("odd", any_job("odd", lambda job: object()))
     job = client.submit("odd", "any")
     assert job.wait() is None
     assert "the result is not kept" in job.info()["log"]
-
-
-def test_a_context_passes_for_a_job(worker: Worker, client: BlockingClient) -> None:
-    """Release 0.4 passed a `Job` to functions with `@job` too."""
-
-    @tremula.job("passes")
-    def check(job: Any) -> list[object]:
-        job.user = "ann"
-        return [job.user, isinstance(job, tremula.Job), isinstance(job, tremula.JobContext)]
-
-    worker.start("passes", check)
-    assert client.submit(check).wait(timeout="60s") == ["ann", True, True]
 
 
 async def test_a_refused_log_is_reported(host_and_port: Endpoint, caplog: Any) -> None:
@@ -169,7 +162,7 @@ async def test_a_refused_log_is_reported(host_and_port: Endpoint, caplog: Any) -
         await until(lambda: "was not recorded" in caplog.text)
 
 
-def _spin(job: BlockingJob) -> None:
+def _spin(job: JobContext) -> None:
     while True:
         time.sleep(0.01)  # sleep: a job that never ends
 
@@ -184,7 +177,7 @@ def test_an_attempt_stops_on_timeout_or_cancellation(
 ) -> None:
     """A timeout or a cancellation stops even a function that never checks for it."""
     queue = f"times{function.__name__}"
-    worker.start(queue, function, grace="100ms")
+    worker.start(queue, any_job(queue, function), grace="100ms")
     timed = client.submit(queue, "any", timeout="200ms", max_attempts=1)
     with pytest.raises(JobFailed, match="no end after 200ms"):
         timed.wait()
@@ -218,7 +211,7 @@ async def test_a_cancellation_may_overtake_its_job(
     async with tremula.open_trio_client([host_and_port]) as client, trio.open_nursery() as nursery:
         await client.queue("overtaken").define(lease="1h")  # so that no extension notices it
         handle = await client.submit("overtaken", "any")
-        nursery.start_soon(client.work, "overtaken", _sleep)
+        nursery.start_soon(client.work, "overtaken", [any_job("overtaken", _sleep)])
         with pytest.raises(JobFailed, match="cancelled"):
             await handle.wait()
         nursery.cancel_scope.cancel()
@@ -231,16 +224,16 @@ def test_a_slow_job_does_not_keep_other_jobs_from_other_workers(
     """This holds however fast the preceding jobs were."""
     free = threading.Event()
 
-    def run(job: BlockingJob) -> None:
-        if job.payload() == "slow":
+    def run(job: JobContext) -> None:
+        if job.content() == "slow":
             free.wait()
 
-    worker.start("mixed", run)
+    worker.start("mixed", any_job("mixed", run))
     for handle in [client.submit("mixed", "any", n) for n in range(300)]:
         handle.wait()
     client.submit("mixed", "any", "slow")
     others = client.submit_many(submit("mixed", "any", n) for n in range(20))
-    worker.start("mixed", run)
+    worker.start("mixed", any_job("mixed", run))
     for handle in others:
         handle.wait(timeout=LONG)
         assert handle.info()["attempt"] == 1
@@ -263,14 +256,15 @@ def test_leases_are_renewed_while_a_function_blocks_the_event_loop(
         async def block(job: Any) -> int:
             if job.name == "first":
                 second.append(other.submit("blocked", "second"))
-                first_ms, first_until = deadline_ms(), job.until
+                leased = job.job.job
+                first_ms, first_until = deadline_ms(), leased.until
                 until_sync(lambda: deadline_ms() > first_ms + 2_000)
-                until_sync(lambda: job.until > first_until + 1, "the worker knows of it")
+                until_sync(lambda: leased.until > first_until + 1, "the worker knows of it")
             return int(job.attempt)
 
         second: list[Any] = []
         other.queue("blocked").define(lease="8s", losses_max=1)
-        worker.start("blocked", block, concurrency=2)
+        worker.start("blocked", any_job("blocked", block), concurrency=2)
         assert other.submit("blocked", "first").wait(timeout="1m") == 1
         assert second[0].wait() == 1
 
@@ -281,7 +275,7 @@ def test_a_function_that_holds_the_gil_is_named_as_the_cause(
 ) -> None:
     """The worker's log and the job's error both name the `lease` setting."""
 
-    def hold_gil(job: BlockingJob) -> None:
+    def hold_gil(job: JobContext) -> None:
         while True:  # The node shares this process, and its clock skips part of a long pause.
             ctypes.PyDLL(None).usleep(700_000)
             if "To allow for such pauses" in caplog.text:
@@ -289,7 +283,7 @@ def test_a_function_that_holds_the_gil_is_named_as_the_cause(
 
     # A busy machine may lose one such lease before the function has begun.
     client.queue("gil").define(lease="500ms", losses_max=2, backoff=["0s"])
-    worker.start("gil", hold_gil)
+    worker.start("gil", any_job("gil", hold_gil))
     with pytest.raises(JobFailed, match=r"worker_lost.*GIL.*`lease` \(now 500ms\)"):
         client.submit("gil", "hold").wait(timeout=LONG)
     until_sync(lambda: "cluster queue set gil --lease" in caplog.text)
@@ -302,13 +296,13 @@ def test_a_worker_runs_under_asyncio(host_and_port: Endpoint) -> None:
     async def main() -> object:
         loop = asyncio.get_running_loop()
 
-        async def run(job: in_asyncio.AsyncioJob) -> int:
+        async def run(job: JobContext) -> int:
             assert asyncio.get_running_loop() is loop
-            await job.progress(10)
-            return int(job.payload()) + 1
+            job.progress(10)
+            return int(job.content()) + 1
 
         async with in_asyncio.open_client([host_and_port]) as client:
-            working = asyncio.create_task(client.work("loops", run))
+            working = asyncio.create_task(client.work("loops", [any_job("loops", run)]))
             result = await (await client.submit("loops", "any", 1)).wait()
             working.cancel()
             return result
@@ -318,35 +312,37 @@ def test_a_worker_runs_under_asyncio(host_and_port: Endpoint) -> None:
 
 PROGRAM = """
 import os, sys, time
-from tremula import open_client
+from tremula import job, open_client
 
+@job(sys.argv[2], name="any")
 def run(job):
     os.write(1, b"begun\\n")  # one write, so lines do not interleave
     os.read(0, 1)  # until the test closes the pipe
-    time.sleep(job.payload())
+    time.sleep(job.content())
 
 with open_client(sys.argv[1]) as client:
-    client.work(sys.argv[2], run, concurrency=2, grace=sys.argv[3])
+    client.work(sys.argv[2], [run], concurrency=2, grace=sys.argv[3])
 print("left")
 """
 
 
 IN_A_THREAD = """
 import asyncio, signal, sys, threading
-from tremula import open_asyncio_client, open_client
+from tremula import job, open_asyncio_client, open_client
 
+@job("threads", name="any")
 def run(job):
     signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
 
 async def main():
     async with open_asyncio_client(sys.argv[1]) as client:
-        await client.work("threads", run)
+        await client.work("threads", [run])
 
 if sys.argv[2] == "asyncio":
     asyncio.run(main())
 else:
     with open_client(sys.argv[1]) as client:
-        client.work("threads", run)
+        client.work("threads", [run])
 """
 
 

@@ -33,8 +33,8 @@ def test_fetching_the_next_job_completes_the_previous_one(client: blocking.Block
     with client.jobs("mail") as jobs:
         got = next(jobs)
         assert (got.id, got.name, got.key, got.attempt) == (job.id, "send", "k", 1)
-        assert (got.payload(), got.headers) == ({"to": "ann"}, {"a": "b"})
-        assert next(jobs).payload() == b"\x00"
+        assert (got.content(), got.headers) == ({"to": "ann"}, {"a": "b"})
+        assert next(jobs).content() == b"\x00"
         assert job.wait() is None
         assert job.info()["state"] == "completed"
     info = last.info()
@@ -174,8 +174,11 @@ def test_invalid_input_is_explained(client: blocking.BlockingClient) -> None:
         client.submit("wrong", "any", timeout="2d")
     with pytest.raises(Malformed, match="expected only submit"):
         client.submit_many([put("k", "v")])
-    with pytest.raises(Malformed, match="expected a function"):
-        client.work("wrong", {})
+    for functions in ([], print, {"send": print}):
+        with pytest.raises(Malformed, match="expected a list of functions"):
+            client.work("wrong", functions)
+    with pytest.raises(Malformed, match="has neither @job nor @workflow"):
+        client.work("wrong", [print])
     with pytest.raises(Rejected, match="payload has at most"):
         client.submit("wrong", "any", b"x" * (1 << 20) + b"x")
     with pytest.raises(Rejected, match="no queue"):
@@ -194,8 +197,8 @@ def test_under_asyncio(host_and_port: Endpoint) -> None:
             async with client.jobs("aio") as jobs:
                 async for job in jobs:
                     async with job:
-                        got.append(job.payload())
-                        await job.complete(job.payload() * 2)
+                        got.append(job.content())
+                        await job.complete(job.content() * 2)
                     if len(got) == 5:
                         break
             return [*got, await submitted[4].wait()]

@@ -17,6 +17,7 @@ import asyncio, os, signal, sys, trio, tremula
 from tests.hooks.forking_handlers import forks
 _, address, flavour = sys.argv
 
+@tremula.job(flavour, name="any")
 def run(job):
     try:
         forks(job)
@@ -27,13 +28,13 @@ def run(job):
 
 async def main(open_client):
     async with open_client(address) as client:
-        await client.work(flavour, run)
+        await client.work(flavour, [run])
 
 PID = os.getpid()
 with tremula.open_client(address) as client:
     client.submit(flavour, "any")
     if flavour == "blocking":
-        client.work(flavour, run)
+        client.work(flavour, [run])
 if flavour == "asyncio":
     asyncio.run(main(tremula.open_asyncio_client))
 if flavour == "trio":

@@ -10,7 +10,7 @@ outside Python, so such an attempt is stuck until the call returns.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
@@ -24,8 +24,7 @@ from tremula.client.api.jobs.work.attempt import TIMEOUT, ClaimedAttempt
 from tremula.client.api.jobs.work.job_thread import JobThread
 from tremula.client.api.requesting import Requesting
 from tremula.errors import Malformed
-from tremula.events.topics import did_you_mean, validate_pattern
-from tremula.jobs.definition import Policy, definition_of
+from tremula.jobs.definition import JobDispatcher, Policy
 from tremula.jobs.routes import Routes
 from tremula.runtime.api.decorators import ISOLATION
 from tremula.runtime.api.delivery import Delivery
@@ -38,7 +37,7 @@ from tremula.runtime.loading.callbacks import name_of
 from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.loading.routes import policy_of, stacked_jobs
 from tremula.runtime.project import Loop, check_settings
-from tremula.runtime.tasks.callables import errors_in, is_async, validate_callable
+from tremula.runtime.tasks.callables import errors_in, is_async
 from tremula.runtime.tasks.wrong_loop import WrongLoop
 
 if TYPE_CHECKING:  # slow to import
@@ -58,7 +57,7 @@ class AsyncioAccess(NamedTuple):
     """The means for a blocking or asyncio client to run async functions."""
 
     loop: AbstractEventLoop | None  # the program's own; without one, each function's is chosen
-    wrap: Callable[[Job], object] = lambda job: job  # returns an `AsyncioJob`
+    wrap: Callable[[Job], Any] = lambda job: job  # returns an `AsyncioJob`, for its requests
 
 
 class _Route(NamedTuple):
@@ -72,7 +71,10 @@ class ThreadExecutor:
     """Implements `Executor`."""
 
     def __init__(
-        self, client: Requesting, functions: Functions, asyncio_access: AsyncioAccess | None
+        self,
+        client: Requesting,
+        functions: Functions | JobDispatcher,
+        asyncio_access: AsyncioAccess | None,
     ) -> None:
         check_settings()  # an invalid value must fail the worker, not its jobs
         self.functions: list[Function] = []
@@ -80,43 +82,31 @@ class ThreadExecutor:
             self._routes = self._route_all(functions)
         except (TypeError, ValueError) as error:
             raise Malformed(f"work: {error}") from None
-        self._forms = client._load_job_forms()
-        self._clients = self._forms.WorkerClients(client.settings, lambda: client)
+        self._clients = client._load_job_forms().WorkerClients(client.settings, lambda: client)
         self._asyncio = asyncio_access
         self._scopes: dict[ClaimedAttempt, trio.CancelScope] = {}
         self._idle: list[JobThread] = []
+        self._token = trio.lowlevel.current_trio_token()
 
     @property
     def policies(self) -> dict[str | None, Policy]:
         """The policies of the functions with `@job`, by the names that they get."""
-        found: dict[str | None, Policy] = {}
-        for name, route in self._routes.by_name.items():
-            if definition := definition_of(route.function):
-                found[name or definition.name] = route.policy
-        return found
+        return {name: route.policy for name, route in self._routes.by_name.items() if name}
 
     @property
     def is_async(self) -> dict[str | None, bool]:
         """Whether each function is async, by the names that it gets."""
         return {name: route.is_async for name, route in self._routes.by_name.items()}
 
-    def _route_all(self, functions: Functions) -> Routes[_Route]:
-        named: list[tuple[str | None, object]] = [(None, functions)]
-        if isinstance(functions, Mapping) and functions:
-            named = [(name, each) for name, each in functions.items() if not validate_pattern(name)]
-            named.append((None, partial(_fail_unknown, list(functions))))
-        elif isinstance(functions, list | tuple) and functions:
-            named = [each for function in functions for each in stacked_jobs(function).items()]
+    def _route_all(self, functions: Functions | JobDispatcher) -> Routes[_Route]:
+        if isinstance(functions, JobDispatcher):
+            return Routes([(None, self._route(functions.function))])
+        if not (isinstance(functions, list | tuple) and functions):
+            raise TypeError("expected a list of functions with @job or @workflow")
+        named = [each for function in functions for each in stacked_jobs(function).items()]
         return Routes((name, self._route(each)) for name, each in named)
 
-    def _route(self, function: Any) -> _Route:
-        if not callable(function):
-            raise TypeError(
-                "expected a function, a list of functions with @job, or a mapping from job names"
-                " to functions"
-            )
-        if problem := validate_callable(function):
-            raise TypeError(f"{function!r} {problem}")
+    def _route(self, function: Function) -> _Route:
         self.functions.append(function)
         if getattr(function, ISOLATION, None) == "process":
             log.warning("%s: `work` has only one process; use tremula-worker", name_of(function))
@@ -200,7 +190,7 @@ class ThreadExecutor:
         function = route.function
         begun: Awaitable[Outcome] | None = None
         if not route.is_async:
-            attach(context, leased=self._forms.JobInThread(job))
+            attach(context, worker_request=partial(self._request_from_thread, job))
             thread = self._idle.pop() if self._idle else JobThread()
             call.wait = thread.wait
             returned = await thread.run(
@@ -216,15 +206,16 @@ class ThreadExecutor:
         if access is not None and access.loop is None and route.loop == "trio":
             access = None
         async_job = job if access is None else access.wrap(job)
-        if begun is not None:
-            context.leased.become(async_job)
-        attach(context, leased=async_job, scope=None if access else scope)
+        attach(context, worker_request=async_job.request, scope=None if access else scope)
         if access is None:
             return await (begun or call_async(function, context, is_overdue))
         outcome = await _await_on_asyncio(
             lambda: begun or call_async(function, context, is_overdue), access.loop, call
         )
         return None if is_overdue() else outcome
+
+    def _request_from_thread(self, job: Job, name: str, args: list[Any]) -> Any:
+        return trio.from_thread.run(job.request, name, args, trio_token=self._token)
 
     def _context(self, attempt: ClaimedAttempt) -> JobContext:
         job = attempt.job
@@ -282,8 +273,3 @@ async def _await_on_asyncio(
         raise
     outcome: Outcome = task.result()
     return outcome
-
-
-def _fail_unknown(names: list[str], job: Any) -> None:
-    hint = did_you_mean(job.name, names)
-    raise LookupError(f'this worker has no function for "{job.name}"{hint}')

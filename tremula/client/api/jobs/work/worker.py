@@ -339,7 +339,6 @@ async def work(
     if isinstance(functions, JobDispatcher):
         policies = functions.policies
         is_async = {name: name in functions.async_names for name in policies or [None]}
-        functions = functions.function
     grace_s = (in_ms("grace", how.get("grace", GRACE), None) or 0) / 1000
     concurrency = how.get("concurrency", ONE_BY_DEFAULT)
     with closing(ThreadExecutor(client, functions, asyncio_access)) as executor:
