@@ -119,8 +119,7 @@ async def _info(cli: Cli, name: HandlerName) -> None:
         }
         definition = with_durations(_notable_settings(handler["definition"]))
         del definition["name"]  # already shown as `handler`
-        if cli.out.is_interactive:  # scripts read the original names
-            definition = _with_shared_names(definition)
+        definition = _with_shared_names(definition)
         counters = {
             n: v for n, v in (handler["node_metrics"] or {}).items() if v and n != "durations"
         }

@@ -42,14 +42,12 @@ async def _list(
                 break
     more = len(found) > limit
     del found[limit:]
-    columns = ["id", "key", "name", "topic", "due", "revision"]
-    if cli.out.is_interactive:  # scripts rely on the number of columns
-        columns.append("state")
+    columns = ("id", "key", "name", "topic", "due", "revision", "state")
     rows = ((t.id, t.key, t.name, t.topic, show_time(t.due_ms), t.revision, t.state) for t in found)
     cli.out.show_table(
         {"timers": [{**timer._asdict(), "state": timer.state} for timer in found], "more": more},
         columns,
-        (row[: len(columns)] for row in rows),
+        rows,
     )
     for state, reason in STUCK_TIMER_STATES.items():
         if count := sum(timer.state == state for timer in found):

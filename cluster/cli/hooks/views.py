@@ -82,12 +82,10 @@ async def _story(
         int | None, typer.Option(min=1, help="Show only the events and jobs before this revision.")
     ] = None,
     limit: MaxResults = 20,
-    with_jobs: Annotated[
-        bool, typer.Option("--jobs", help="Also give a pipe the runs and jobs.")
-    ] = False,
+    # Scripts pass this flag, and it asks for what they get anyway.
+    jobs: Annotated[bool, typer.Option("--jobs", hidden=True)] = False,
 ) -> None:
     """Show a key's newest events and calls, what hooks did with each, its timers, runs and jobs."""
-    with_jobs |= cli.out.is_interactive or cli.out.as_json
     async with cli.client() as client:
         story = await client.hooks.story(key, before=before, limit=limit)
         for items, cursor in (("entries", "before"), ("jobs", "jobs_before")):
@@ -96,10 +94,8 @@ async def _story(
                 older = await client.hooks.story(key, before=story[cursor], limit=missing)
                 story[items] += older[items]
                 story[cursor] = older[cursor]
-    cli.out.show(story, lambda: _show_story(cli, story, with_jobs=with_jobs))
-    if story["jobs"] and not with_jobs:
-        cli.out.note(f"add --jobs for the runs and jobs, such as {_job_title(story['jobs'][0])}")
-    elif story["jobs_before"] is not None:
+    cli.out.show(story, lambda: _show_story(cli, story))
+    if story["jobs_before"] is not None:
         cli.out.note(f"for older runs and jobs, add --before {story['jobs_before']}")
     if story["before"] is not None:
         cli.out.note(f"for older events, add --before {story['before']}")
@@ -107,7 +103,7 @@ async def _story(
         cli.out.note("the log has no events with this key that you may read")
 
 
-def _show_story(cli: Cli, story: Row, *, with_jobs: bool) -> None:
+def _show_story(cli: Cli, story: Row) -> None:
     lines = []
     for entry in reversed(story["entries"]):
         author = entry["source"] or entry["actor"]
@@ -119,10 +115,9 @@ def _show_story(cli: Cli, story: Row, *, with_jobs: bool) -> None:
             lines += _handling_lines(each)
         if entry["more_writes"]:
             lines.append("  there may be more writes")
-    lines += (_timer_line(timer, cli.out.is_interactive) for timer in story["timers"])
-    if with_jobs:
-        for job in reversed(story.get("jobs", [])):
-            lines += _job_lines(job)
+    lines += map(_timer_line, story["timers"])
+    for job in reversed(story["jobs"]):
+        lines += _job_lines(job)
     for line in lines:
         cli.out.line(escape_line(line))
 
@@ -166,13 +161,13 @@ def _handling_lines(handling: Row) -> Iterator[str]:
         yield f"    {write['revision']}  {_summary(write)}"
 
 
-def _timer_line(timer: Row, is_interactive: bool) -> str:
+def _timer_line(timer: Row) -> str:
     due = f"{timer['topic']} at {show_time(timer['due_ms'])}"
     text = f"timer {timer['name']} of {timer['handler']}: {due}"
     state = timer["state"]
     if state in STUCK_TIMER_STATES:
         return f"stuck {text}: {STUCK_TIMER_STATES[state]}"
-    return f"{state if is_interactive else 'pending'} {text}"  # scripts look for that word
+    return f"{state} {text}"
 
 
 def _summary(event: Row) -> str:

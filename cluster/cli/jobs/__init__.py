@@ -116,7 +116,7 @@ async def submit_job(
 ) -> None:
     """Submit a job, and print its ID or, with `wait`, its result."""
     async with cli.writer(break_glass) as client:
-        if cli.out.is_interactive and await has_grant(client, Need("jobs.read", queue)):
+        if not cli.out.as_json and await has_grant(client, Need("jobs.read", queue)):
             await _warn_of_similar_queue(cli, client, queue)
         job = await client.submit(queue, name, data, content_type=content_type_of(data), **options)
         fields = {"queue": queue, "id": job.id, "new": job.is_new}

@@ -1,48 +1,38 @@
 """The text of `cluster workflow show`: a run's fields, its entries, and its waterfall.
 
 On a terminal it fits 80 columns, and uneventful entries are folded. A pipe gets every entry, with
-each value whole and on one line. Scripts read that, so it has the waterfall, and the other
-details that `--waterfall` names, only on request.
+each value whole and on one line.
 """
 
 import textwrap
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Final
 
 from cluster.cli import jobs
 from cluster.cli.console.output import Brief, Output, cell
 from cluster.cli.console.table import width_of
 from cluster.cli.console.times import show_time
-from cluster.cli.jobs.run_rows import COMPENSATION, REFUSED, Fields, Row, entry_rows, fold
+from cluster.cli.jobs.run_rows import COMPENSATION, Fields, Row, entry_rows, fold
 from cluster.cli.jobs.waterfall import clip, rounded_duration, waterfall
 from cluster.core.system.terminal import count_of, escape_line
 from tremula.events.calls import DECLINED
 from tremula.values import exact_json
-from tremula.workflows.entries import FAILED
 
 WIDTH: Final = 80
 INDENT: Final = "    "
-_NEEDS_FORCE: Final = "only with --force, because it has cleaned up"
-_WATERFALL_FIELDS: Final = ("ended", "duration", "kept until", "tags", "ignored", "retry")
 
 
-def print_run(out: Output, run: Fields, *, with_waterfall: bool = False) -> None:
+def print_run(out: Output, run: Fields) -> None:
     """Print a timeline that has the field `job`, and the `jobs` of its children."""
-    with_waterfall |= out.is_interactive
     job = run["job"]
     now_ms = time.time_ns() // 1_000_000
     fields = {name: value for name, value in _fields(run, now_ms).items() if value}
-    if not with_waterfall:
-        fields = {name: value for name, value in fields.items() if name not in _WATERFALL_FIELDS}
     name_width = max(map(len, fields)) + 2
     for name, value in fields.items():
         text = name.ljust(name_width) + cell(value, whole=not out.is_interactive)
         _print_wrapped(out, text, " " * name_width)
     jobs.note_if_stuck(out, job)
-    if run.get("is_compensated") and not with_waterfall:
-        out.note(f"retry {_NEEDS_FORCE}")
     if job.get("is_trimmed"):
         jobs.print_trimmed(out, "input, steps, result, errors and log of this run")
         return
@@ -50,9 +40,7 @@ def print_run(out: Output, run: Fields, *, with_waterfall: bool = False) -> None
     rows = list(entry_rows(run["entries"], job["ended_ms"] or now_ms))
     folded = list(fold(rows))
     for row in folded if out.is_interactive else rows:
-        _print_row(out, row if with_waterfall else _without_marks(row))
-    if not with_waterfall:
-        return jobs.print_attempts(out, job["failures"])
+        _print_row(out, row)
     for failure in job["failures"]:
         out.line(f"\nattempt {failure['number']}, {show_time(failure['ended_ms'])}")
         for line in [*failure["error"].splitlines(), *failure["log"].splitlines()]:
@@ -89,7 +77,7 @@ def _fields(run: Fields, now_ms: int) -> dict[str, object]:
         "tags": job["tags"],
         "ignored": run.get("ignored_starts") and _ignored_starts(run),
         "status": run["status"] is not None and _format(run["status"]),
-        "retry": run.get("is_compensated") and _NEEDS_FORCE,
+        "retry": run.get("is_compensated") and "only with --force, because it has cleaned up",
         "restarts": run["restarts"],
         "signals": ", ".join(f"{name} ({n} buffered)" for name, n in run["signals"].items()),
         "input": job["payload"],
@@ -100,12 +88,6 @@ def _fields(run: Fields, now_ms: int) -> dict[str, object]:
 def _ignored_starts(run: Fields) -> str:
     starts = count_of(run["ignored_starts"], "start")
     return f"{starts} with the same id, last at {show_time(run['last_ignored_ms'])}"
-
-
-def _without_marks(row: Row) -> Row:
-    state = FAILED if row.state == REFUSED else row.state
-    entry = row.entry and {**row.entry, "is_after_exception": False}
-    return replace(row, state=state, marks=(), entry=entry)
 
 
 def _print_row(out: Output, row: Row) -> None:

@@ -128,12 +128,8 @@ async def _show(
     children: Annotated[
         int, typer.Option("--children", min=0, help="Maximum children to list for each step.")
     ] = CHILDREN_DEFAULT,
-    waterfall: Annotated[
-        bool,
-        typer.Option(
-            "--waterfall", help="Also give a pipe the waterfall, times, tags and cleanup."
-        ),
-    ] = False,
+    # Scripts pass this flag, and it asks for what they get anyway.
+    waterfall: Annotated[bool, typer.Option("--waterfall", hidden=True)] = False,
 ) -> None:
     """Show a run's steps, waits and children, and draw them on one time axis."""
     async with cli.client() as client:
@@ -147,7 +143,7 @@ async def _show(
             if entry["children"]:
                 where = [queue, handle.id, entry["number"]]
                 entry["children"]["jobs"] = await _children(client, where, children)
-    cli.out.show(timeline, lambda: print_run(cli.out, timeline, with_waterfall=waterfall))
+    cli.out.show(timeline, lambda: print_run(cli.out, timeline))
 
 
 async def _children(client: TrioClient, where: list[object], limit: int) -> list[dict[str, Any]]:

@@ -91,7 +91,7 @@ async def _get(
         cli.out.json_line(entry_fields(entry))
     else:
         cli.out.raw(entry.value if raw else entry.value + b"\n")
-        if entry.lease and cli.out.is_interactive and not raw:
+        if entry.lease and not raw:
             cli.out.note(f"lease {format_lease_id(entry.lease)}")
 
 

@@ -225,6 +225,7 @@ def test_a_handler_is_disabled_and_enabled(endpoint: str, monkeypatch: pytest.Mo
     assert run_at(endpoint, "hook", "disable", "audit").out == "audit was already disabled\n"
     output = [line.split() for line in run_at(endpoint, "hook", "info", "audit").out.splitlines()]
     assert ["timeout", "5s"] in output
+    assert ["max_attempts", "4"] in output
     assert ["name", "audit"] not in output
     info = run_at(endpoint, "hook", "info", "audit", "--json").json
     assert (info["state"], info["disabled_reason"]) == ("disabled", "for a test")

@@ -21,6 +21,12 @@ def _submit(endpoint: str, queue: str, *arguments: str) -> str:
     return str(run_at(endpoint, "job", "submit", queue, *arguments, "--json").json["id"])
 
 
+def test_a_misspelt_queue_gets_a_warning(endpoint: str) -> None:
+    """A script gets it too."""
+    _submit(endpoint, "invoices", "send")
+    assert "This job creates it" in run_at(endpoint, "job", "submit", "invoicse", "send").err
+
+
 def test_a_priority_can_be_a_number(endpoint: str) -> None:
     """The CLI takes the priorities that it lists for the jobs of programs."""
     job_id = _submit(endpoint, "numbered", "send", "--priority", "50")

@@ -110,15 +110,12 @@ def test_every_row_has_a_bar_on_the_same_axis(steps: list[tuple[str, str, int]])
     assert all(len(track) == 32 and track.strip() for track in tracks)
 
 
-def test_a_pipe_gets_the_waterfall_only_on_request(capsys: pytest.CaptureFixture[str]) -> None:
-    """Scripts written for 0.8 read its lines."""
+def test_a_pipe_gets_what_a_terminal_gets(capsys: pytest.CaptureFixture[str]) -> None:
+    """With nothing to fold or to wrap, even the lines are the same."""
     run = completed_run(("step", "book", 5))
     run["entries"][0] |= {"state": "failed", "error": "effects refused: vetoed"}
+    run["job"]["tags"] = ["gift"]
     print_run(Output(as_json=False), run)
-    lines = capsys.readouterr().out.splitlines()
-    assert [line.split()[0] for line in lines[:4]] == ["run", "job", "state", "submitted"]
-    assert [line.split("  ")[-1] for line in lines[4:]] == [
-        "", "step book: failed", "error: effects refused: vetoed",
-    ]  # fmt: skip
-    print_run(Output(as_json=False), run, with_waterfall=True)
-    assert "refused: 1" in capsys.readouterr().out
+    piped = capsys.readouterr().out
+    assert piped == show(run)
+    assert "refused: 1" in piped

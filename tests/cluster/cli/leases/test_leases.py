@@ -25,7 +25,8 @@ def test_lease_lifecycle(endpoint: str) -> None:
 
     name = cluster("lease", "grant", "1h").strip()
     cluster("kv", "put", "k", "v", "--lease", name)
-    assert cluster("kv", "get", "k") == "v\n"
+    got = run("kv", "get", "k", "--endpoints", endpoint)
+    assert (got.out, got.err) == ("v\n", f"lease {name}\n")
     assert json.loads(cluster("kv", "get", "k", "--json"))["lease"] == name
     assert f"\n{name}\t1h\t" in cluster("lease", "list")
     assert json.loads(cluster("lease", "show", name, "--json"))["keys"] == ["k"]

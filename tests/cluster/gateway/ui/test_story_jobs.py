@@ -34,11 +34,9 @@ def test_a_story_lists_runs_and_jobs(live: LiveGateway, browser: Page) -> None:
     handle = live.client.start_workflow("sales/sell", tags, id="order-9")
     handle.wait(timeout="60s")
     jobs = [live.client.submit("idle", "send", key="order-9").id for _ in range(20)]
-    plain = run("hook", "story", "order-9", environment=environment)
-    assert plain.out == ""  # as in 0.8
-    assert plain.err == f"add --jobs for the runs and jobs, such as job send {jobs[-1]}\n"
-    story = ("hook", "story", "order-9", "--jobs")
+    story = ("hook", "story", "order-9")
     cut = run(*story, environment=environment)
+    assert run(*story, "--jobs", environment=environment) == cut
     assert f"  found by key: cluster job show idle {jobs[-1]}\n" in cut.out
     assert cut.err == f"for older runs and jobs, add --before {jobs[0]}\n"
     older = run(*story, *cut.err.split()[-2:], environment=environment).out

@@ -249,13 +249,10 @@ async def test_an_operator_sees_the_cause_and_the_remedy(endpoint: str) -> None:
         assert [kind for kind, _ in errors] == ["KeyError"] * 3
         assert errors[1] == errors[2]
         show = partial(cli, "workflow", "show", "undone", str(handle.id), "-e", endpoint)
-        plain = await trio.to_thread.run_sync(show)
-        shown = (await trio.to_thread.run_sync(show, "--waterfall")).out
+        shown = (await trio.to_thread.run_sync(show)).out
     assert "exception: " in shown
     for text in ("only with --force", "handles an exception from outside of steps"):
         assert text in shown
-        assert text not in plain.out  # a pipe gets the lines of 0.8
-    assert "only with --force" in plain.err
 
 
 def test_the_option_of_a_workflow_is_a_boolean() -> None:

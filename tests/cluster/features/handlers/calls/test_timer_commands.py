@@ -50,7 +50,10 @@ async def test_stuck_timers_are_reported_and_cancelled_together(tmp_path: Path) 
         assert "1050 timers cannot run" in (await cluster.cli("hook", "list")).stderr
         assert "stuck timer 7 of carts" in (await cluster.cli("hook", "story", "3")).stdout
         piped = await cluster.cli("hook", "timers", "carts", "--key", "3")
-        assert {line.count("\t") for line in piped.stdout.splitlines()} == {5}
+        assert {line.split("\t")[6] for line in piped.stdout.splitlines()} == {
+            "state",
+            "no_function",
+        }
         assert "50 timers cannot run" in piped.stderr
         listed = await as_json("timers", "--stuck", "--limit", "1")
         assert (listed["timers"][0]["state"], listed["more"]) == ("no_function", True)
@@ -60,7 +63,7 @@ async def test_stuck_timers_are_reported_and_cancelled_together(tmp_path: Path) 
         assert (await as_json("cancel-timers", "--stuck"))["cancelled"] == 1_050
         assert "stuck_timers" not in await client.hooks.info("carts")
         await client.hooks.disable("carts")
-        assert "pending timer 7 of carts" in (await cluster.cli("hook", "story", "ann")).stdout
+        assert "suspended timer 7 of carts" in (await cluster.cli("hook", "story", "ann")).stdout
         await client.hooks.enable("carts")
 
         (tmp_path / "shop.py").write_text("import tremula\n@tremula.hook('t')\ndef t(context): ...")
