@@ -29,6 +29,12 @@ _STATUSES: Final = {
 }
 _TIME_LIMITS: Final = ("Expired:", "DeadlineExceeded:")  # reasons for a cancellation, not attempts
 _FAILURE: Final = re.compile(r"(?P<type>\S+): [^\n]*\nWorker: (?P<worker>\S+)\n")
+# A stored error names the module that our exception had at the time, and Django imports it.
+_MOVED_MODULES: Final = {
+    "tremula.handlers.exceptions": "tremula.runtime.api.exceptions",
+    "tremula.client.indexes": "tremula.records.indexes",
+    "tremula.client.api.records.indexes": "tremula.records.indexes",
+}
 
 
 def new_result(task: Any, payload: dict[str, Any]) -> Any:
@@ -142,8 +148,8 @@ def add_error(result: Any, text: str) -> str:
     path, worker = "tremula.JobFailed", UNKNOWN_WORKER  # as for a timeout or a lost worker
     if found := _FAILURE.match(text):
         path, worker, text = found["type"], found["worker"], text[found.end() :]
-        # Stored errors name the internal module that our exceptions had in their release.
-        path = path.replace("tremula.handlers.exceptions.", "tremula.runtime.api.exceptions.")
+        module, dot, name = path.rpartition(".")
+        path = _MOVED_MODULES.get(module, module) + dot + name
     result.errors.append(base.TaskError(exception_class_path=path, traceback=text))
     return worker
 
