@@ -49,7 +49,7 @@ def test_the_nodes_are_upgraded_and_one_is_rolled_back(site: Site, tmp_path: Pat
 def test_an_older_cluster_is_upgraded_with_all_nodes_stopped(site: Site, tmp_path: Path) -> None:
     """The steps remove a hold, which would keep the nodes from serving."""
     start_release(site, previous_release(tmp_path / "release", SERVED_MIN - 1))
-    refused = "cluster kv list ready/ --timeout 1s 2>&1 | grep 'runs a release before 0.9'"
+    refused = "(cluster kv list ready/ --timeout 1s 2>&1 || true) | grep 'a release before 0.9'"
     site.execute(Step("", "", refused, "until it succeeds"))
     site.run(HOLD, "a")
     site.follow("upgrade", "Upgrade from a release before 0.9")
