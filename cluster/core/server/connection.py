@@ -156,7 +156,6 @@ class Connection:
         submit = self._proposer.submit_for(authorizer.admitted)
         is_limited = authorizer.admitted.grants is not None
         is_stopping = self._dispatcher.is_stopping or caller.is_leaving
-        is_starting = self._dispatcher.is_starting
         untraced = authorizer.meta_of(None)  # logged with each write that has no trace
         has_backlog = self._proposer.has_backlog
         timeout_ms: int | None = None
@@ -187,7 +186,7 @@ class Connection:
                     pending[request_id] = due
                 if is_stopping:
                     raise Stopping
-                if is_starting and name not in _DIAGNOSES:
+                if self._dispatcher.is_starting and name not in _DIAGNOSES:
                     raise NoLeader
                 key = None
                 if name == IDEMPOTENT:

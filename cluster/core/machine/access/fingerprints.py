@@ -16,8 +16,6 @@ import msgpack
 from cluster.core.machine.access import preconditions
 from tremula.limits.keys import TOKENS_MAX
 
-FINGERPRINTS_SINCE: Final = 10
-"""The entry version from which operations carry a fingerprint."""
 _BYTES: Final = 4
 _SHARED_QUERIES: Final = (
     "SELECT is_on FROM access_state",
