@@ -23,6 +23,7 @@ class FakeServer:
     ) -> None:
         self._info: dict[str, object] = {
             "node": "fake", "cluster_id": cluster_id, "request_bytes_max": REQUEST_BYTES_MAX,
+            "checks_starts": True,  # or the client takes it for an outdated node
         }  # fmt: skip
         self._execute = execute
         self._listener = socket.create_server((HOST, 0))
