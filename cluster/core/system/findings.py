@@ -16,7 +16,7 @@ Level = Literal["ok", "warning", "problem"]
 class QuotingDetail(str):
     """A detail that ends with an error, which only callers who can read all data may see.
 
-    It is a string because released clients reject a finding with an additional field.
+    It is a string because clients reject a finding with an additional field.
     """
 
     summary: str  # the detail without the error

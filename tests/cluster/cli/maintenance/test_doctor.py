@@ -88,7 +88,7 @@ def test_the_checks_of_a_leader_that_was_not_queried_are_reported_as_missing() -
 
 
 def test_dead_letters_are_a_warning() -> None:
-    """To scripts for earlier releases, exit code 1 means that something is broken."""
+    """To scripts, exit code 1 means that something is broken."""
     row = {"handler": "h", "problem": None, "state": "enabled", "members": 1, "removed": False}
     (finding,) = state_findings([row | {"scope": "cluster", "dead_letters_held": 2}])
     assert (finding.level, finding.detail) == ("warning", "h: 2 dead letters")
