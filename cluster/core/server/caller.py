@@ -64,7 +64,6 @@ class Caller:
         "expiry",
         "heard_at",
         "is_leaving",
-        "is_older_submitter",
         "pending",
         "pending_bytes",
         "principal",
@@ -85,7 +84,6 @@ class Caller:
         self.principal = ""
         self.expiry = trio.CancelScope(deadline=-inf)  # ends the connection with its credentials
         self.splits_outcomes = False  # its greeting says that it handles `too_costly`
-        self.is_older_submitter = False  # its greeting names a release without job definitions
         self.reads_leases = False  # its greeting says that it accepts key rows with a lease
         self.slow_notice_at = inf  # when it may next be told that this node is slow
         self.heard_at = -inf  # when its last request or ping arrived

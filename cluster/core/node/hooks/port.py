@@ -49,8 +49,6 @@ from tremula.runtime.api.key_reader import KeyReader
 from tremula.runtime.loading.registry import Registry
 from tremula.values.encoding import shorten
 
-JOBS_SINCE = 7  # the entry version that introduced jobs
-DELIVERIES_SINCE = 9  # and the one that introduced the log of delivery attempts
 FILE_NOTES_SINCE = 4  # the newest entry version when handlers began to write file notes
 PAGE_ROWS = 256  # rows read before Raft gets a chance to run
 
