@@ -16,7 +16,7 @@ from tests.harness.cli_node import running_node
 from tests.harness.gateways import TIMEOUT_S
 from tests.harness.ports import free_port_numbers
 from tests.harness.waiting import until_sync
-from tremula.client.blocking import Client, open_client
+from tremula import Client, open_client
 from tremula.requests import REQUESTS, Kind
 
 INCOMING: Final = "/hooks/in"

@@ -17,8 +17,8 @@ from tests.cluster.gateway.ui.browser import Page
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import gateway_process
 from tests.harness.ports import free_port_numbers
+from tremula import Client, open_client
 from tremula.client import ClientOptions
-from tremula.client.blocking import Client, open_client
 
 JWT = f'[jwt]\nissuer = "{ISSUER}"\nkeys = "idp.pem"\nalgorithm = "ES256"\n'
 

@@ -23,8 +23,8 @@ from tests.harness.ports import free_port_numbers
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
 from tests.upgrades.releases import restart
+from tremula import Client, open_client
 from tremula.client import ClientOptions
-from tremula.client.blocking import Client, open_client
 from tremula.effects import publish
 
 LIMITS = (

@@ -14,7 +14,7 @@ from tests.harness.cli_node import running_node
 from tests.harness.ports import free_port_numbers
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
-from tremula.client.blocking import Client, open_client
+from tremula import Client, open_client
 
 HOST: Final = "127.0.0.1"
 TIMEOUT_S: Final = 30

@@ -16,8 +16,8 @@ from tests.harness.waiting import until_sync
 PLANTED = """
 import logging
 from pathlib import Path
-from cluster.client.asyncio import AsyncioClient
-from cluster.errors import Overloaded
+from tremula import AsyncioClient
+from tremula import Overloaded
 from cluster.gateway.requests.route_call import RouteCall
 from cluster.gateway.routes import keys, streams
 

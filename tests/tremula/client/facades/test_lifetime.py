@@ -22,10 +22,10 @@ from tremula.errors import Closed
 FORK_WITH_THREADS = "ignore:This process:DeprecationWarning"
 FORKING = """
 import os, sys
-from cluster.client.blocking import open_client
-from cluster.client.connector import LOCAL_ENDPOINTS, parse_endpoints
+from tremula import open_client
+from tremula.client.connection.connector import LOCAL_ENDPOINTS, parse_endpoints
 from cluster.core.config.models import ListenSection
-from cluster.errors import Closed
+from tremula import Closed
 
 client = open_client(sys.argv[1])
 group = client.group("forked")
