@@ -18,6 +18,7 @@ MODULES: Final = (
     "tests.cluster.features.vetoes.rules",
     "tests.cluster.gateway.etcd.tls_port",
     "tests.cluster.tokens",
+    "tests.golden.killed.checks",
     "tests.hooks.configuration.declarations",
     "tests.hooks.execution.single_partition",
     "tests.hooks.handlers.host_attempts",
