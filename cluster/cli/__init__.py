@@ -1,4 +1,4 @@
-"""The command line: `cluster`, and its alias `tremula`, a name that no other package uses."""
+"""The command line: `cluster`, also installed as `tremula`, a name that no other package uses."""
 
 import gc
 import os

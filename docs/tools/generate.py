@@ -12,7 +12,7 @@ from pathlib import Path
 
 from docs.tools import measurements, python_reference, sections, typescript
 from docs.tools.commands import render_commands
-from docs.tools.configuration import render_older_keys, render_reference
+from docs.tools.configuration import render_reference
 from docs.tools.limits import render_limits
 from docs.tools.request_reference import render_markdown
 from tremula.errors import DefiniteError, OutcomeUnknown
@@ -25,7 +25,6 @@ _EVENT_PREFIXES = {topic.rpartition(".")[0] for topic in CATALOGUE}
 RENDERERS: dict[str, Callable[[], str]] = {
     "commands": render_commands,
     "configuration": render_reference,
-    "older-keys": render_older_keys,
     "definite-errors": partial(sections.render_errors, DefiniteError),
     "unknown-outcomes": partial(sections.render_errors, OutcomeUnknown),
     "rejection-reasons": sections.render_rejection_reasons,

@@ -155,7 +155,6 @@ def _attribute_table(item: Item, names: list[str]) -> str:
 def _describe(name: str, definition: Definition, *, is_blocking: bool) -> Iterator[str]:
     nodes = [node for node in definition.signatures if not _is_older_overload(node)]
     code = "\n".join(_signature(name, node, is_blocking) for node in nodes)
-    code = code.replace("HookKeywords", "HookOptions")  # without their older spellings
     if code:
         yield f"```py\n{code}\n```"
     description = definition.description

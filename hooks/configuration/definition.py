@@ -188,13 +188,17 @@ class HandlerDefinition:
         job_config.timeout,
         5_000,
         "The time limit for one attempt. A file handler, or one that runs in jobs, may have up to"
-        " 12 hours. One that serves a `queue` defaults to 1 hour.",
+        " 12 hours. One that serves a `queue` defaults to 1 hour. `timeout_ms` sets it in"
+        " milliseconds instead.",
+        accepts_field_name=True,
     )
     retry_count: int = setting(
         integer(0, lambda limits: limits.retry_count_max),
         HOOK_RETRIES.max_attempts - 1,
-        "The number of attempts, including the first.",
+        "The number of attempts, including the first. `retry_count` sets the number of retries"
+        " instead, which is one less.",
         spelling=spellings.MAX_ATTEMPTS,
+        accepts_field_name=True,
     )
     retry_for_ms: int | None = setting(
         integer(1, RETRY_FOR_MS_MAX),

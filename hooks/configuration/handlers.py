@@ -32,16 +32,18 @@ def parse_handler(
     limits: HookLimits = DEFAULT_LIMITS,
     *,
     is_group: bool = False,
+    is_protocol: bool = False,
 ) -> tuple[HandlerDefinition | None, list[Problem]]:
     """Return the handler that a table defines, or None and all of its problems.
 
     With `is_group`, the table describes a `HookGroup`: one handler with several functions, each for
-    its own pattern.
+    its own pattern. For `is_protocol`, see `TableReader`.
     """
     # Types may declare the same key differently, as `template` is.
     own = [kind.settings.declared_keys() for kind in HandlerType if kind == table.get("type")]
     keys = {**_KEYS, **own[0]} if own else _KEYS
-    reader = TableReader(table, keys | _GROUP_KEYS if is_group else keys, path, limits)
+    keys = keys | _GROUP_KEYS if is_group else keys
+    reader = TableReader(table, keys, path, limits, is_protocol=is_protocol)
     values = reader.values
     add_defaults(values)
     if is_group:

@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.configuration.tables import ConfigKey, keys_of
+from hooks.configuration.spellings import without_unit
+from hooks.configuration.tables import ConfigKey, keys_of, written_name
 
 KEYS: Final[Mapping[str, ConfigKey]] = {
     name: key
@@ -15,5 +16,4 @@ KEYS: Final[Mapping[str, ConfigKey]] = {
 
 def shared_name(key: str) -> str:
     """Return the name that guides and messages use for a key, which is the one that jobs have."""
-    spelling = KEYS[key].spelling if key in KEYS else None
-    return key.replace("_ms", "", 1) if spelling is None else spelling.name
+    return written_name(key, KEYS[key]) if key in KEYS else without_unit(key)

@@ -11,7 +11,7 @@ from hooks.configuration import job_settings as job_config
 from hooks.configuration import key_hooks
 from hooks.configuration.backoff_settings import BackoffSettings, check_backoff
 from hooks.configuration.definition import HandlerDefinition, HandlerType, former_names
-from hooks.configuration.tables import TableReader, keys_of, other_names
+from hooks.configuration.tables import TableReader, keys_of, written_names
 from hooks.configuration.terms import OrderBy, Scope
 from hooks.configuration.type_settings import has_one_partition
 from tremula.events.catalogue import HOOK_TOPIC_PREFIX
@@ -26,10 +26,10 @@ _TYPES_BY_KEY: Final = {
     if key not in _COMMON_KEYS
 }
 _FUNCTION_KEYS: Final = {**_COMMON_KEYS, **keys_of(BackoffSettings)}
-DECORATOR_KEYS: Final = tuple(
-    key for key in (*_FUNCTION_KEYS, *other_names(_FUNCTION_KEYS)) if key != "type"
-)
+DECORATOR_KEYS: Final = tuple(key for key in written_names(_FUNCTION_KEYS) if key != "type")
 """The handler keys that `@hook` accepts as options."""
+DECLARATION_KEYS: Final = frozenset({*DECORATOR_KEYS, *_FUNCTION_KEYS} - {"type"})
+"""The keys that a worker may send. The protocol also has the names of the fields."""
 
 
 def add_defaults(values: dict[str, Any]) -> None:

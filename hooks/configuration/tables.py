@@ -4,8 +4,9 @@ A `ConfigKey` has a parser, a default and a description. Most keys are dataclass
 `setting` or `required`. Validation collects every problem instead of stopping at the first one. The
 same declarations produce the configuration reference. Pure code, no I/O.
 
-A key may have a second *spelling*, such as `timeout = "5s"` for `timeout_ms = 5000`. It is
-converted before parsing, and errors use the spelling that the user wrote.
+Keys are declared under the names of their fields. Users write some in another *spelling*, such as
+`timeout = "5s"` for the field `timeout_ms`. It is converted before parsing, and errors use it. Only
+requests and stored data may name such a field itself.
 """
 
 from collections.abc import Callable, Mapping
@@ -14,8 +15,7 @@ from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple, TypeVar
 
-from hooks.configuration.durations import Translated, translate, without_unit
-from hooks.configuration.spellings import Spelling
+from hooks.configuration.spellings import Spelling, duration_for
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.events.topics import closest
@@ -94,6 +94,7 @@ class ConfigKey(NamedTuple):
     default: object = None  # MISSING if the key is required
     is_secret: bool = False  # the path of a file that holds a secret
     spelling: Spelling | None = None
+    accepts_field_name: bool = False  # a file may also name the field, instead of the spelling
 
 
 def setting(
@@ -103,9 +104,11 @@ def setting(
     *,
     is_secret: bool = False,
     spelling: Spelling | None = None,
+    accepts_field_name: bool = False,
 ) -> T:
     """Declare a dataclass field as an optional key."""
-    metadata = {"key": ConfigKey(parser, description, default, is_secret, spelling)}
+    key = ConfigKey(parser, description, default, is_secret, spelling, accepts_field_name)
+    metadata = {"key": key}
     if isinstance(default, dict):
         return field(default_factory=default.copy, metadata=metadata)  # type: ignore[return-value]
     return field(default=default, metadata=metadata)
@@ -121,28 +124,37 @@ def keys_of(cls: Any) -> Mapping[str, ConfigKey]:
     return {each.name: each.metadata["key"] for each in fields(cls) if each.metadata}
 
 
-def other_names(keys: Mapping[str, ConfigKey]) -> dict[str, str]:
-    """Map each further spelling of a key to that key."""
-    shared = {key.spelling.name: name for name, key in keys.items() if key.spelling}
-    return without_unit(keys) | {other: name for other, name in shared.items() if other != name}
+def spelling_of(name: str, key: ConfigKey) -> Spelling | None:
+    """Return how users write a key, or None if they write the name and the value of its field."""
+    return duration_for(name) if "_ms" in name else key.spelling
 
 
-def respell(table: dict[str, object], keys: Mapping[str, ConfigKey]) -> Translated:
-    """Replace the further spellings in `table` with their keys, in place."""
-    result = translate(table, keys)
+def written_name(name: str, key: ConfigKey) -> str:
+    """Return the name that files, the manual and messages use for a key."""
+    spelling = spelling_of(name, key)
+    return name if spelling is None else spelling.name
+
+
+def written_names(keys: Mapping[str, ConfigKey]) -> dict[str, str]:
+    """Map the written name of each key to its field."""
+    return {written_name(name, key): name for name, key in keys.items()}
+
+
+def respell(table: dict[str, object], keys: Mapping[str, ConfigKey]) -> dict[str, str]:
+    """Replace the spellings in `table` with their fields, in place. Return problems by spelling."""
+    problems: dict[str, str] = {}
     for name, key in keys.items():
-        if key.spelling is None or key.spelling.name not in table:
+        spelling = spelling_of(name, key)
+        if spelling is None or spelling.name not in table:
             continue
-        used = key.spelling.name
-        value = table.pop(used)
+        value = table.pop(spelling.name)
         try:
             if name in table:
                 raise ValueError(f"cannot be combined with {name}, which is the same setting")
-            table[name] = key.spelling.convert(value)
-            result.spellings[name] = used
+            table[name] = spelling.convert(value)
         except ValueError as error:
-            result.problems[used] = str(error)
-    return result
+            problems[spelling.name] = str(error)
+    return problems
 
 
 def resolve_paths(section: T, folder: str | PurePath) -> T:
@@ -160,8 +172,10 @@ def resolve_paths(section: T, folder: str | PurePath) -> T:
 class TableReader:
     """Validates one table.
 
-    Afterwards `table` has the input with durations converted to milliseconds, `values` has the
-    parsed value of each valid key, and `problems` has what is wrong, up to `_PROBLEMS_MAX`.
+    Afterwards `table` has the input under the names of its fields, `values` has the parsed value
+    of each valid key, and `problems` has what is wrong, up to `_PROBLEMS_MAX`.
+
+    With `is_protocol`, the table comes from a request or from stored data, and may name fields.
     """
 
     def __init__(
@@ -170,6 +184,8 @@ class TableReader:
         keys: Mapping[str, ConfigKey],
         path: Path = (),
         limits: HookLimits = DEFAULT_LIMITS,
+        *,
+        is_protocol: bool = False,
     ) -> None:
         self.table = dict(table)
         self.path = path
@@ -177,14 +193,19 @@ class TableReader:
         self.values: dict[Any, Any] = {}
         self.problems: list[Problem] = []
         self._keys = keys
-        self._spellings, invalid_values = respell(self.table, keys)
-        for name, message in invalid_values.items():
+        self._written = written_names(keys)
+        for name in table:
+            if self._is_only_a_field(name) and not is_protocol:
+                del self.table[name]
+                self._report_unknown(name)
+        self._given = set(self.table)
+        for name, message in respell(self.table, keys).items():
             self.problem(name, message)
         for name, value in self.table.items():
             if name in keys:
                 self.read(name, keys[name].parser, value)
             else:
-                self._report_unknown(name, keys)
+                self._report_unknown(name)
         for name, key in keys.items():
             if key.default is MISSING and name not in self.table:
                 self.problem(name, "is required")
@@ -200,16 +221,17 @@ class TableReader:
                 self.problem(name, each.message, each.suggestion, each.path)
         except ValueError as error:
             message = str(error)
-            if isinstance(error, OutOfRange) and self._spellings.get(str(name), name) != name:
-                message = _bounds_as_spelled(error, self._keys[str(name)].spelling)
+            if isinstance(error, OutOfRange) and (spelling := self._spelling_in_use(name)):
+                message = _bounds_as_spelled(error, spelling)
             self.problem(name, message)
 
     def problem(
         self, name: str | int, message: str, suggestion: str | None = None, inner: Path = ()
     ) -> None:
         """Record a problem under the spelling of the key that the table used."""
-        spelling = self._spellings.get(name, name) if isinstance(name, str) else name
-        self.problems.append(Problem((*self.path, spelling, *inner), message, suggestion))
+        spelling = self._spelling_in_use(name)
+        shown = name if spelling is None else spelling.name
+        self.problems.append(Problem((*self.path, shown, *inner), message, suggestion))
 
     def valid_values(self) -> dict[Any, Any]:
         """Return `values`, or raise `InvalidValue` if there are problems."""
@@ -217,18 +239,29 @@ class TableReader:
             raise InvalidValue(*self.problems)
         return self.values
 
-    def _report_unknown(self, name: str, keys: Mapping[str, ConfigKey]) -> None:
+    def _is_only_a_field(self, name: str) -> bool:
+        """Return whether a name is that of a field, and users must write another."""
+        key = self._keys.get(name)
+        return key is not None and name not in self._written and not key.accepts_field_name
+
+    def _spelling_in_use(self, name: str | int) -> Spelling | None:
+        """Return the spelling of a field, unless the table names the field itself."""
+        if not isinstance(name, str) or name not in self._keys or name in self._given:
+            return None
+        return spelling_of(name, self._keys[name])
+
+    def _report_unknown(self, name: str) -> None:
         if len(self.problems) >= _PROBLEMS_MAX:
             return
         is_early = len(self.problems) < _SUGGESTIONS_MAX
-        suggestion = closest(name, (*keys, *other_names(keys))) if is_early else None
-        is_listed = suggestion is None and len(keys) <= _KEYS_LISTED_MAX
-        valid = f"; valid keys: {', '.join(keys)}" if is_listed else ""
-        self.problem(name, f"unknown key{valid}", suggestion)
+        suggestion = closest(name, self._written) if is_early else None
+        is_listed = suggestion is None and len(self._written) <= _KEYS_LISTED_MAX
+        valid = f"; valid keys: {', '.join(self._written)}" if is_listed else ""
+        self.problems.append(Problem((*self.path, name), f"unknown key{valid}", suggestion))
 
 
-def _bounds_as_spelled(error: OutOfRange, spelling: Spelling | None) -> str:
-    if spelling is None:
+def _bounds_as_spelled(error: OutOfRange, spelling: Spelling) -> str:
+    if spelling.is_duration:
         return (
             f"expected a duration {describe_range(error.minimum, error.maximum, format_duration)}"
         )

@@ -160,11 +160,15 @@ assert KEYS["name"].default is MISSING, "a rule must have a name"
 
 
 def parse_veto(
-    table: Mapping[str, object], path: Path = (), limits: HookLimits = DEFAULT_LIMITS
+    table: Mapping[str, object],
+    path: Path = (),
+    limits: HookLimits = DEFAULT_LIMITS,
+    *,
+    is_protocol: bool = False,
 ) -> tuple[DeclaredVeto | None, list[Problem]]:
     """Return one rule, or None and everything that is wrong with it. A schema that is slow to
     compile is not checked here: the caller passes it to `schema_problem` or to the evaluator."""
-    reader = TableReader(table, KEYS, path, limits)
+    reader = TableReader(table, KEYS, path, limits, is_protocol=is_protocol)
     kind = _find_code_type(reader)
     _check_combinations(reader, kind)
     if reader.problems:

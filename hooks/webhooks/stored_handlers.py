@@ -129,7 +129,7 @@ def build_handler(
         "version": version,
     }
     owner = table.pop(owners.KEY, None)
-    handler, problems = parse_handler(table, limits=limits)
+    handler, problems = parse_handler(table, limits=limits, is_protocol=True)
     if handler is None:
         return None, problems
     given = handler.settings

@@ -14,7 +14,7 @@ import msgpack
 from hooks.configuration import hook_groups
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.handlers import parse_handler
-from hooks.configuration.relations import DECORATOR_KEYS, cycles_of_after
+from hooks.configuration.relations import DECLARATION_KEYS, DECORATOR_KEYS, cycles_of_after
 from hooks.configuration.terms import ExecutionMode, Scope
 from hooks.limits import POLICY_BYTES_MAX, HookLimits
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
@@ -50,13 +50,14 @@ def parse_declaration(declared: Mapping[str, Any], limits: HookLimits) -> Handle
         case other if other is not None:
             return "runs_on: expected an event loop or nil, and a short reason"
     for key, value in table.items():
-        if key not in (*DECORATOR_KEYS, hook_groups.FUNCTIONS):
+        if key not in DECLARATION_KEYS and key != hook_groups.FUNCTIONS:
             shown = str(key)[:NAME_BYTES_MAX]
             return f"{shown}: @hook has no such option{did_you_mean(shown, DECORATOR_KEYS)}"
         if key in _ONLY_ON_NODES and value != _DEFAULTS.get(key):
             return f"{key}: applies only to hooks on nodes; {_ONLY_ON_NODES[key]}"
     table |= {"type": HandlerType.IN_PROCESS.value, "handler_id": table.get("name")}
-    handler, problems = parse_handler(table, limits=limits, is_group=hook_groups.is_group(table))
+    is_group = hook_groups.is_group(table)
+    handler, problems = parse_handler(table, limits=limits, is_group=is_group, is_protocol=True)
     if handler is None:
         return "; ".join(map(str, problems))
     if handler.name.startswith(WEBHOOK_PREFIX):

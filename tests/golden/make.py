@@ -59,7 +59,7 @@ ALARM_MEMBER_ID = 2**64 - 1
 INITIAL_TOKEN = generate_token(bytes)  # all zeros
 LATE_S = 3600.0  # how far the node's clock lags at first
 DECADE_MS = 10 * 365 * 86_400_000
-LONG_WINDOW = f"\n[limits.client]\nidempotency_window_ms = {DECADE_MS}\n"
+LONG_WINDOW = f"\n[limits.client]\nidempotency_window = '{DECADE_MS}ms'\n"
 NAMED_MS = 2_082_758_400_000  # 2036
 HANDLER = """
 [[hooks.handlers]]
@@ -75,8 +75,8 @@ name = "tell"
 pattern = "bills.*"
 type = "webhook"
 url = "http://127.0.0.1:1/"
-retry_pauses = ["1s"]
-retry_count = 5
+backoff = ["1s"]
+max_attempts = 6
 
 [[hooks.handlers]]
 name = "sorting"

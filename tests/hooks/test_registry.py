@@ -9,11 +9,11 @@ import pytest
 from hooks.configuration.handlers import parse_handler
 from hooks.configuration.keys import KEYS
 from hooks.configuration.relations import DECORATOR_KEYS
-from hooks.configuration.tables import other_names
+from hooks.configuration.tables import written_names
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook, job
-from tremula.runtime.api.hook_options import HookKeywords, HookOptions
+from tremula.runtime.api.hook_options import HookOptions
 from tremula.runtime.loading.registry import Registry
 
 
@@ -23,7 +23,7 @@ def test_handlers_are_collected_in_source_order() -> None:
     @hook("hooks.kv.*", priority=10)
     def first(context: HookContext) -> None: ...
 
-    @hook(name="renamed", timeout_ms=7)
+    @hook(name="renamed", timeout="7ms")
     async def second(context: HookContext) -> None: ...
 
     class Lazy:
@@ -35,7 +35,7 @@ def test_handlers_are_collected_in_source_order() -> None:
     registry = Registry().collect([module])
     assert [(f.handler_id, f.pattern, dict(f.options)) for f in registry.found] == [
         ("first", "hooks.kv.*", {"priority": 10}),
-        ("renamed", None, {"timeout_ms": 7}),
+        ("renamed", None, {"timeout": "7ms"}),
     ]
     assert registry.functions["first"] is first
 
@@ -67,11 +67,9 @@ def test_a_context_shows_the_event_and_the_attempt() -> None:
 
 def test_the_decorator_takes_every_key_of_a_function() -> None:
     """@hook accepts exactly the keys that a table accepts for a Python handler."""
-    keys = {key for key in KEYS if parse_handler({**PYTHON, key: 0})[1]}
-    refused = {key for key in keys if "requires type =" in _problems(key)}
-    refused |= {name for name, key in other_names(KEYS).items() if key in refused}
+    every = written_names(KEYS).keys()
+    refused = {key for key, name in written_names(KEYS).items() if _requires_type(name)}
     ours = _parameters() | {"job"}  # which `@job` makes from its `names`
-    every = {*KEYS, *other_names(KEYS)}
     assert ours == every - refused - {"type", "handler_id"}
     assert ours == set(DECORATOR_KEYS)
 
@@ -96,14 +94,15 @@ def test_invalid_options_are_kept_for_validation() -> None:
 
 def _parameters() -> set[str]:
     """Return the named parameters of @hook."""
-    return {"pattern", "name", *HookKeywords.__annotations__}
+    return {"pattern", "name", *HookOptions.__annotations__}
 
 
 PYTHON = {"name": "h", "pattern": ">", "type": "in_process", "handler_id": "f"}
 
 
-def _problems(key: str) -> str:
-    return " ".join(map(str, parse_handler({**PYTHON, key: 0})[1]))
+def _requires_type(field: str) -> bool:
+    _, problems = parse_handler({**PYTHON, field: 0}, is_protocol=True)
+    return "requires type =" in str(problems)
 
 
 def test_a_job_has_no_pattern_and_a_hook_serves_no_queue() -> None:

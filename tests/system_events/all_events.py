@@ -38,16 +38,16 @@ COMMAND: Final = (
 )
 SETTINGS: Final = """
 [raft]
-election_timeout_min_ms = 600
-election_timeout_max_ms = 1200
+election_timeout_min = "600ms"
+election_timeout_max = "1200ms"
 log_bytes_max = 4194304
 
 [limits.hooks]
-member_ttl_ms = 3000
-keepalive_ms = 500
-lease_margin_ms = 500
-floor_checkpoint_ms = 200
-disabled_retention_ms = 200
+member_ttl = "3s"
+keepalive = "500ms"
+lease_margin = "500ms"
+floor_checkpoint = "200ms"
+disabled_retention = "200ms"
 history_attempts_max = 10000
 partition_events_max = 256
 handler_events_max = 1024
@@ -62,7 +62,7 @@ name = "{name}"
 pattern = "hooks.>"
 start = "earliest"
 version = {version}
-timeout_ms = 20000
+timeout = "20s"
 {keys}
 """
 FAILS: Final = """
@@ -72,7 +72,7 @@ pattern = "scenario.fail"
 start = "earliest"
 type = "shell"
 command = ["false"]
-retry_count = 0
+max_attempts = 1
 """
 ON_KEYS: Final = """
 [[hooks.handlers]]
@@ -105,7 +105,7 @@ pattern = "scenario.away"
 start = "earliest"
 type = "webhook"
 url = "http://127.0.0.1:1"
-retry_pauses = ["100ms"]
+backoff = ["100ms"]
 on_failure = "block"
 breaker_failures = 0
 disable_after = "1s"
@@ -145,13 +145,13 @@ def settings(folder: Path, node: str, version: int, hold_ms: int | None, more: s
     only. Otherwise they are batched (or, for file handlers, debounced) for that long.
     """
     command = f"command = '''{COMMAND}'''\nshell = true"
-    batching, debounce, after = "", "debounce_ms = 0", "debounce_ms = 0"
+    batching, debounce, after = "", "debounce = '0s'", "debounce = '0s'"
     if hold_ms is not None:
-        batching = f"batch_max = 256\nbatch_wait_ms = {hold_ms}"
+        batching = f"batch_max = 256\nbatch_wait = '{hold_ms}ms'"
         command = f'command = ["{sys.executable}", "-I", "{COMMAND_FILE}"]'
     if hold_ms:
-        debounce = f"debounce_ms = {hold_ms}"
-        after = 'debounce_ms = 0\nafter = "python"'
+        debounce = f"debounce = '{hold_ms}ms'"
+        after = 'debounce = "0s"\nafter = "python"'
     hosts = f'type = "file"\npath = "{folder}/hosts-{node}"\nsource = "hosts/"\n{after}'
     members = f'type = "file"\npath = "{folder}/members-{node}"\n{debounce}'
     handlers = {

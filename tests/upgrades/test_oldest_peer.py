@@ -89,8 +89,8 @@ async def test_a_founder_does_not_serve_a_cluster_that_others_have_formed_with_a
     cluster = RealCluster(tmp_path, "abc", environment=held)
     founder = cluster.nodes["a"]
     founder.environment = {
-        "TREMULA__RAFT__ELECTION_TIMEOUT_MIN_MS": "60000",
-        "TREMULA__RAFT__ELECTION_TIMEOUT_MAX_MS": "120000",
+        "TREMULA__RAFT__ELECTION_TIMEOUT_MIN": "1m",
+        "TREMULA__RAFT__ELECTION_TIMEOUT_MAX": "2m",
     }
     cluster.initial_members = "bc"
     await founder.start()

@@ -17,7 +17,7 @@ from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.runtime.api.decorators import validate_function
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.hook_group import functions_of, group_of
-from tremula.runtime.api.hook_options import IN_WORKER, HookKeywords
+from tremula.runtime.api.hook_options import IN_WORKER, HookOptions
 from tremula.runtime.api.marks import MARK, Mark, function_name
 from tremula.runtime.calls.payloads import missing_context, validate_hook
 from tremula.runtime.loading.declarations import unstacked
@@ -63,7 +63,7 @@ class HookPolicy:
         former = options.get("renamed_from") or ()
         self.former_names: list[str] = [former] if isinstance(former, str) else list(former)
         self.debounce_ms = _duration_ms(options, "debounce") or 0
-        longest = in_ms("debounce_max", options.get("debounce_max"), options.get("debounce_ms_max"))
+        longest = _duration_ms(options, "debounce_max")
         self.debounce_ms_max = longest or DEBOUNCE_FACTOR * self.debounce_ms
         self.throttle_ms = _duration_ms(options, "throttle") or 0
         self.coalesces = bool(self.debounce_ms or self.throttle_ms)
@@ -113,13 +113,13 @@ def policies_of(functions: Sequence[Any]) -> list[HookPolicy]:
 
 
 def _duration_ms(options: dict[str, Any], name: str) -> int | None:
-    return in_ms(name, options.get(name), options.get(f"{name}_ms"))
+    return in_ms(name, options.get(name), None)
 
 
 def _validate(
     name: str, pattern: object, function: Callable[..., Any], options: dict[str, Any]
 ) -> None:
-    known = HookKeywords.__annotations__
+    known = HookOptions.__annotations__
     if pattern is None:
         raise TypeError(f"{name} has no pattern; for a job, use run_jobs")
     for key in options.keys() - known.keys():
@@ -131,10 +131,7 @@ def _validate(
 
 def _retries_of(options: dict[str, Any]) -> Retries:
     given = dict(options)
-    if "retry_count" in options:
-        given.setdefault("max_attempts", 1 + options["retry_count"])
-    delays = options.get("backoff", options.get("retry_pauses", ()))
-    given["backoff_ms"] = backoff_in_ms(delays) or None
+    given["backoff_ms"] = backoff_in_ms(options.get("backoff", ())) or None
     for name in ("backoff_max", "retry_for"):
         given[f"{name}_ms"] = _duration_ms(options, name)
     return HOOK_RETRIES.with_options(given)

@@ -17,9 +17,10 @@ import typer
 from cluster.cli.console.outcome import Exit, Failure
 from cluster.cli.framework.session import Cli, UntilEof
 from cluster.features.tracing.export import exporting
-from hooks.configuration.durations import translate, without_unit
+from hooks.configuration.spellings import without_unit
 from tremula.events.topics import did_you_mean
 from tremula.net.address import check_host, parse_address
+from tremula.values.units import parse_duration
 
 if TYPE_CHECKING:
     from cluster.core.config.gateway import Settings
@@ -127,20 +128,22 @@ def _limits(given: Sequence[str]) -> GatewayLimits:
     from cluster.core.config.bounds import violated_assertion
     from cluster.core.config.gateway_limits import GatewayLimits
 
-    keys = [each.name for each in fields(GatewayLimits)]
-    durations = without_unit(keys)
-    names = [*durations, *(key for key in keys if key not in durations.values())]
+    keys = {without_unit(each.name): each.name for each in fields(GatewayLimits)}
     found: dict[str, Any] = {}
     for each in given:
         name, _, value = each.partition("=")
-        if name not in names:
-            hint = did_you_mean(name, names) or f"; valid names are {', '.join(names)}"
+        if name not in keys:
+            hint = did_you_mean(name, keys) or f"; valid names are {', '.join(keys)}"
             raise ValueError(f'--limit: unknown limit "{name}"{hint}')
-        if name not in durations and not (value.isascii() and value.isdigit()):
+        if keys[name] != name:
+            try:
+                found[keys[name]] = parse_duration(value)
+            except ValueError as error:
+                raise ValueError(f"--limit {name}: {error}") from None
+        elif value.isascii() and value.isdigit():
+            found[name] = int(value)
+        else:
             raise ValueError(f'--limit {name}: expected a number, got "{value}"')
-        found[name] = value if name in durations else int(value)
-    for name, problem in translate(found, keys).problems.items():
-        raise ValueError(f"--limit {name}: {problem}")
     try:
         return GatewayLimits(**found)
     except AssertionError as error:

@@ -1,5 +1,6 @@
 """The `[limits]` section. Its keys are the fields of the limit dataclasses of other components."""
 
+import re
 import traceback
 from dataclasses import dataclass, fields
 from typing import Any
@@ -7,6 +8,7 @@ from typing import Any
 from cluster.core.config.gateway_limits import GatewayLimits
 from cluster.core.config.server_limits import ServerLimits
 from hooks.configuration.parsers import expected, integer
+from hooks.configuration.spellings import without_unit
 from hooks.configuration.tables import ConfigKey, Parser, TableReader, parser, setting, table
 from hooks.limits import HookLimits
 
@@ -43,6 +45,9 @@ def violated_assertion(error: AssertionError) -> str:
     """Return the source text of the assertion that a combination of limits violates."""
     line = (traceback.extract_tb(error.__traceback__)[-1].line or "").removeprefix("assert ")
     relation = line.replace("self.", "").partition(', "')[0].strip(" (,")
+    written = re.sub(r"\b[a-z_]+\b", lambda field: without_unit(field[0]), relation)
+    if written != relation:
+        relation = f"{written}, in milliseconds"
     return f"{relation} ({error})" if str(error) else relation
 
 

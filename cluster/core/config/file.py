@@ -6,7 +6,7 @@ at the directory of the file. `include = "hooks.toml"`, before all sections, add
 another file.
 
 `load` reads the tables, applies the environment, parses each section, and checks the relations
-between sections. A problem names its key by a `Path`, a tuple such as `("raft", "heartbeat_ms")`.
+between sections. A problem names its key by a `Path`, a tuple such as `("raft", "heartbeat")`.
 `_KeySources` turns that into a file and a line, or a variable. `FilePath` is a path on disk.
 """
 
@@ -24,7 +24,6 @@ from cluster.core.config.problems import ConfigError, LocatedProblem
 from cluster.core.config.relations import relation_problems, relation_warnings
 from hooks.configuration.assembly import resolve_handler_paths
 from hooks.configuration.config import parse_hooks
-from hooks.configuration.durations import without_unit
 from hooks.configuration.sections import HooksConfig
 from hooks.configuration.tables import TableReader, resolve_paths
 from hooks.configuration.terms import Path, Problem
@@ -62,7 +61,7 @@ def load(
     reader = _read_sections(table)
     sections = reader.values
     problems += reader.problems
-    problems += [_as_written(problem, table) for problem in relation_problems(sections)]
+    problems += relation_problems(sections)
     hooks, hooks_problems = _hooks(
         table, sections.get("limits", NodeLimits()), compiles_slow_schemas
     )
@@ -171,12 +170,8 @@ def _merge(table: dict[str, Any], changes: Mapping[str, Any]) -> None:
     for key, value in changes.items():
         if isinstance(value, dict) and isinstance(table.get(key), dict):
             _merge(table[key], value)
-            continue
-        for name, longer in without_unit((key, *table)).items():
-            if key in (name, longer):  # the file may use either spelling
-                table.pop(name, None)
-                table.pop(longer, None)
-        table[key] = value
+        else:
+            table[key] = value
 
 
 def _schemas(table: dict[str, Any], sources: _KeySources) -> Iterator[Problem]:
@@ -227,15 +222,6 @@ def _read_sections(table: Mapping[str, Any]) -> TableReader:
             reader.read(name, NODE_SECTIONS[name].parser, table.get(name, {}))
         reader.limits = reader.values.get("limits", NodeLimits()).hooks
     return reader
-
-
-def _as_written(problem: Problem, table: Mapping[str, Any]) -> Problem:
-    """Name an `_ms` key by its duration spelling if the file uses that."""
-    section, key, *_ = problem.path
-    for name in without_unit([str(key)]):
-        if name in table.get(str(section), {}):
-            return replace(problem, path=(section, name))
-    return problem
 
 
 def _hooks(

@@ -5,7 +5,7 @@ from typing import Final
 
 from cluster.core.config.models import NODE_SECTIONS
 from hooks.configuration.config import SECTION_KEYS
-from hooks.configuration.tables import ConfigKey, other_names, table
+from hooks.configuration.tables import ConfigKey, table, written_names
 
 FILE_KEYS: Final[Mapping[str, ConfigKey]] = {
     **NODE_SECTIONS,
@@ -14,7 +14,8 @@ FILE_KEYS: Final[Mapping[str, ConfigKey]] = {
 
 
 def key_paths(keys: Mapping[str, ConfigKey] = FILE_KEYS, prefix: str = "") -> Iterator[str]:
-    """Yield the dotted path of every table and key, in each of its spellings."""
-    yield from (prefix + name for name in (*keys, *other_names(keys)))
+    """Yield the dotted path of every table and key that a file may have."""
+    yield from (prefix + name for name in written_names(keys))
+    yield from (prefix + name for name, key in keys.items() if key.accepts_field_name)
     for name, key in keys.items():
         yield from key_paths(key.parser.keys or {}, f"{prefix}{name}.")

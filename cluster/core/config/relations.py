@@ -191,13 +191,13 @@ def _raft(raft: RaftSection) -> Iterator[Problem]:
     shortest = HEARTBEATS_IN_TIMEOUT_MIN * raft.heartbeat_ms
     if raft.election_timeout_min_ms < shortest:
         yield Problem(
-            ("raft", "election_timeout_min_ms"),
+            ("raft", "election_timeout_min"),
             f"must be at least {HEARTBEATS_IN_TIMEOUT_MIN} heartbeats, {shortest} ms, "
             f"got {raft.election_timeout_min_ms}",
         )
     if raft.election_timeout_max_ms <= raft.election_timeout_min_ms:
         yield Problem(
-            ("raft", "election_timeout_max_ms"),
+            ("raft", "election_timeout_max"),
             f"must be above election_timeout_min ({raft.election_timeout_min_ms} ms): "
             f"candidates that wait equally long split the vote; got {raft.election_timeout_max_ms}",
         )

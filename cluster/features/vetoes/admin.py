@@ -22,7 +22,7 @@ async def set_rule(node: Node, principal: str, table: dict[str, Any]) -> object:
         raise Malformed(f"a veto rule has at most {len(KEYS)} keys, got {len(table)}")
     if (size := len(msgpack.packb(table))) > RULE_REQUEST_BYTES_MAX:
         raise Malformed(f"the rule has {size:,} bytes; at most {RULE_REQUEST_BYTES_MAX:,}")
-    declared, problems = parse_veto(table)
+    declared, problems = parse_veto(table, is_protocol=True)
     if declared is None:
         raise Malformed("; ".join(map(str, problems)))
     if declared.code is not None:

@@ -36,7 +36,7 @@ from tremula.values.rejection import Rejection
 
 
 def _new_rule(args: Args, connection: apsw.Connection) -> Needs:
-    declared = parse_veto(args.rule)[0] if "ask" in args.rule else None
+    declared = parse_veto(args.rule, is_protocol=True)[0] if "ask" in args.rule else None
     return () if declared is None else _published_by_rule(declared.rule)
 
 

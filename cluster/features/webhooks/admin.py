@@ -28,7 +28,7 @@ from hooks.conditions import condition
 from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
 from hooks.configuration.keys import KEYS
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings, content_keys
-from hooks.configuration.tables import other_names, respell
+from hooks.configuration.tables import respell, written_names
 from hooks.control import backtest
 from hooks.control.known_handlers import find_handler
 from hooks.control.samples import sample_topic
@@ -315,11 +315,10 @@ def _split_definition(given: dict[str, Any]) -> tuple[dict[str, Any], dict[str, 
             _check_body(text)
         if text is not None or file != SECRET:
             contents[file] = None if text is None else [[text.strip(), None]]
-    names = other_names(KEYS)
+    names = written_names(KEYS)
     absent = {names.get(key, key): None for key, value in given.items() if value is None}
     table = {key: value for key, value in given.items() if value is not None}
-    _, wrong = respell(table, KEYS)
-    for key, message in wrong.items():
+    for key, message in respell(table, KEYS).items():
         raise Malformed(f"{key}: {message}")
     return {**absent, **table}, contents
 

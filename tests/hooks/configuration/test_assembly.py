@@ -63,7 +63,7 @@ def test_an_unknown_decorator_option_affects_only_its_function() -> None:
         function("misspelt", ">", priorty=1, comand="x", required=True),
         function("bad", ">", priority=None),
         replace(function("odd"), options={"pattern": 5}),
-        function("named", None, tiemout_ms=1),
+        function("named", None, tiemout=1),
         function("good", ">"),
     ]
     table = {**PYTHON, "name": "named", "handler_id": "named"}
@@ -74,7 +74,7 @@ def test_an_unknown_decorator_option_affects_only_its_function() -> None:
         "m:misspelt: comand: @hook has no such option",
         "m:bad: priority: expected an integer from 0 to 1000, got None",
         "m:odd: pattern: expected a non-empty string",
-        'm:named: tiemout_ms: @hook has no such option (did you mean "timeout_ms"?)',
+        'm:named: tiemout: @hook has no such option (did you mean "timeout"?)',
     ]
     assert [problem.name for problem in found.fatal] == ["misspelt", "misspelt"]
 

@@ -11,6 +11,7 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import Renderer
 from hooks.configuration.handlers import parse_handler
 from hooks.configuration.keys import KEYS
+from hooks.configuration.tables import written_names
 from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Rate, Scope
 from hooks.configuration.webhook_settings import Form, Template
 from hooks.limits import HookLimits
@@ -28,6 +29,8 @@ MIRROR = {"name": "h", "type": "forward", "target_cluster": "a:7470", "keys": "s
 WITH_TLS = {**FORWARD, "target_ca": "/a/ca", "target_certificate": "/a/c", "target_key": "/a/k"}
 SUBMITS = {**SHELL, "execution_mode": "job"}
 WORKS = {"name": "h", "type": "shell", "command": "send", "queue": "mail"}
+
+FIELDS = written_names(KEYS)
 
 # Key, valid value, parsed value, other keys that it needs. Every key must be listed.
 GOOD: list[tuple[str, Any, Any, Mapping[str, Any]]] = [
@@ -48,24 +51,24 @@ GOOD: list[tuple[str, Any, Any, Mapping[str, Any]]] = [
     ("after", "audit", ("audit",), SHELL),
     ("after", ["b", "a"], ("b", "a"), SHELL),
     ("concurrency", 1, 1, SHELL),
-    ("rate_limit", "10/s", Rate(10, 1_000), SHELL),
-    ("rate_limit", "5/h", Rate(5, 3_600_000), SHELL),
-    ("rate_limit", "360000000/h", Rate(360_000_000, 3_600_000), SHELL),
-    ("rate_limit_per_key", "100/m", Rate(100, 60_000), SHELL),
-    ("debounce_ms", 500, 500, SHELL),
-    ("debounce_ms_max", 900, 900, {**SHELL, "debounce_ms": 500}),
-    ("throttle_ms", 86_400_000, 86_400_000, SHELL),
+    ("rate", "10/s", Rate(10, 1_000), SHELL),
+    ("rate", "5/h", Rate(5, 3_600_000), SHELL),
+    ("rate", "360000000/h", Rate(360_000_000, 3_600_000), SHELL),
+    ("rate_per_key", "100/m", Rate(100, 60_000), SHELL),
+    ("debounce", "500ms", 500, SHELL),
+    ("debounce_max", "900ms", 900, {**SHELL, "debounce": "500ms"}),
+    ("throttle", "86400000ms", 86_400_000, SHELL),
     ("batch_max", 128, 128, SHELL),
-    ("batch_wait_ms", 50, 50, {**SHELL, "batch_max": 2}),
-    ("timeout_ms", 1, 1, SHELL),
-    ("timeout_ms", 43_200_000, 43_200_000, SUBMITS),
-    ("timeout_ms", 43_199_999, 43_199_999, WORKS),
-    ("retry_count", 0, 0, SHELL),
-    ("retry_for_ms", 60_000, 60_000, SHELL),
-    ("backoff_max_ms", 5_000, 5_000, SHELL),
+    ("batch_wait", "50ms", 50, {**SHELL, "batch_max": 2}),
+    ("timeout", "1ms", 1, SHELL),
+    ("timeout", "43200000ms", 43_200_000, SUBMITS),
+    ("timeout", "43199999ms", 43_199_999, WORKS),
+    ("max_attempts", 1, 0, SHELL),
+    ("retry_for", "60000ms", 60_000, SHELL),
+    ("backoff_max", "5000ms", 5_000, SHELL),
     ("on_failure", "block", OnFailure.BLOCK, SHELL),
     ("breaker_failures", 5, 5, SHELL),
-    ("breaker_open_ms", 100, 100, {**SHELL, "breaker_failures": 5}),
+    ("breaker_open", "100ms", 100, {**SHELL, "breaker_failures": 5}),
     ("overlap", True, True, SHELL),
     ("max_hops", 40, 40, SHELL),
     ("report_executions", True, True, SHELL),
@@ -96,10 +99,10 @@ GOOD: list[tuple[str, Any, Any, Mapping[str, Any]]] = [
     ("gateway_url", "https://c.example", "https://c.example", WEBHOOK),
     ("body_bytes_max", 20_000, 20_000, WEBHOOK),
     ("final_statuses", [410, 400, "4xx"], (400, 410, "4xx"), WEBHOOK),
-    ("retry_pauses", ["1s", "5m"], (1_000, 300_000), WEBHOOK),
-    ("disable_after_ms", 0, 0, WEBHOOK),
+    ("backoff", ["1s", "5m"], (1_000, 300_000), WEBHOOK),
+    ("disable_after", "0ms", 0, WEBHOOK),
     ("disable_on_gone", True, True, WEBHOOK),
-    ("breaker_open_ms", 9, 9, WEBHOOK),  # webhooks have a breaker by default
+    ("breaker_open", "9ms", 9, WEBHOOK),  # webhooks have a breaker by default
     ("command", "a 'b c'", ("a", "b c"), SHELL),
     ("command", ["a", "b c"], ("a", "b c"), SHELL),
     ("shell", True, True, SHELL),
@@ -128,7 +131,7 @@ GOOD: list[tuple[str, Any, Any, Mapping[str, Any]]] = [
     ("mode", 0o600, 0o600, FILE),
     ("mode", 0o755, 0o755, FILE),
     ("mode", "0660", 0o660, FILE),
-    ("timeout_ms", 600_000, 600_000, FILE),
+    ("timeout", "600000ms", 600_000, FILE),
     ("mode", 0o444, 0o444, FILE),
 ]
 
@@ -174,53 +177,53 @@ BAD: list[tuple[str, Any, str, Mapping[str, Any]]] = [
     ("after", ["a b"], "after: expected 1 to 128 of the characters A-Z a-z 0-9 . _ -", SHELL),
     ("after", [f"h{n}" for n in range(17)], "after: has 17 names; the limit is 16", SHELL),
     ("concurrency", 0, "concurrency: expected an integer from 1 to 256", SHELL),
-    ("rate_limit", "10", 'rate_limit: expected a rate such as "10/s", "100/m" or "5/h"', SHELL),
-    ("rate_limit", 10, 'rate_limit: expected a rate such as "10/s", "100/m" or "5/h"', SHELL),
-    ("rate_limit", "0/s", 'expected a rate such as "10/s", "100/m" or "5/h"', SHELL),
+    ("rate", "10", 'rate: expected a rate such as "10/s", "100/m" or "5/h"', SHELL),
+    ("rate", 10, 'rate: expected a rate such as "10/s", "100/m" or "5/h"', SHELL),
+    ("rate", "0/s", 'expected a rate such as "10/s", "100/m" or "5/h"', SHELL),
     (
-        "rate_limit",
+        "rate",
         "100001/s",
-        "rate_limit: expected at most 100000 starts per second; more",
+        "rate: expected at most 100000 starts per second; more",
         SHELL,
     ),
     (
-        "rate_limit_per_key",
+        "rate_per_key",
         "99999999999/h",
         "expected at most 100000 starts per second; more would limit",
         SHELL,
     ),
     (
-        "rate_limit_per_key",
+        "rate_per_key",
         "1/0s",
-        'rate_limit_per_key: expected a rate such as "10/s", "100/m" or',
+        'rate_per_key: expected a rate such as "10/s", "100/m" or',
         SHELL,
     ),
-    ("debounce_ms", -1, "debounce_ms: expected an integer from 0 to 86400000", SHELL),
+    ("debounce", 500, 'debounce: expected a duration such as "5s"', SHELL),
     (
-        "debounce_ms_max",
-        "1s",
-        "debounce_ms_max: expected an integer from 0 to 86400000",
-        {**SHELL, "debounce_ms": 1},
+        "debounce_max",
+        "2d",
+        "debounce_max: expected a duration from 0ms to 1d",
+        {**SHELL, "debounce": "1ms"},
     ),
-    ("throttle_ms", 86_400_001, "throttle_ms: expected an integer from 0 to 86400000", SHELL),
+    ("throttle", "1d1ms", "throttle: expected a duration from 0ms to 1d", SHELL),
     ("batch_max", 129, "batch_max: expected an integer from 1 to 128", SHELL),
     (
-        "batch_wait_ms",
+        "batch_wait",
         1.5,
-        "batch_wait_ms: expected an integer from 0 to 86400000",
+        "batch_wait: expected a duration",
         {**SHELL, "batch_max": 2},
     ),
-    ("timeout_ms", 0, "timeout_ms: expected an integer from 1 to 30000", SHELL),
-    ("timeout_ms", 43_200_001, "timeout_ms: expected an integer from 1 to 43200000", WORKS),
-    ("backoff_max_ms", 0, "backoff_max_ms: expected an integer from 1", SHELL),
-    ("retry_for_ms", 0, "retry_for_ms: expected an integer from 1 to 2592000000", SHELL),
-    ("retry_count", 11, "retry_count: expected an integer from 0 to 10", SHELL),
+    ("timeout", "0s", "timeout: expected a duration from 1ms to 30s", SHELL),
+    ("timeout", "12h1ms", "timeout: expected a duration from 1ms to 12h", WORKS),
+    ("backoff_max", "0s", "backoff_max: expected a duration from 1ms", SHELL),
+    ("retry_for", "0s", "retry_for: expected a duration from 1ms to 30d", SHELL),
+    ("max_attempts", 12, "max_attempts: expected an integer from 1 to 11", SHELL),
     ("on_failure", "dead-letter", 'did you mean "dead_letter"?', SHELL),
     ("breaker_failures", 1_001, "breaker_failures: expected an integer from 0 to 1000", SHELL),
     (
-        "breaker_open_ms",
-        0,
-        "breaker_open_ms: expected an integer from 1 to 86400000",
+        "breaker_open",
+        "0s",
+        "breaker_open: expected a duration from 1ms to 1d",
         {**SHELL, "breaker_failures": 1},
     ),
     ("on_reset", True, "on_reset: only a hook on keys can have it", SHELL),
@@ -287,8 +290,8 @@ BAD: list[tuple[str, Any, str, Mapping[str, Any]]] = [
         "headers already sets the Authorization header",
         {**WEBHOOK, "headers": {"authorization": "Custom a"}},
     ),
-    ("retry_pauses", ["1s"] * 101, "at most 100 pauses, each of at most 7d", WEBHOOK),
-    ("retry_pauses", ["8d"], "at most 100 pauses, each of at most 7d", WEBHOOK),
+    ("backoff", ["1s"] * 101, "at most 100 pauses, each of at most 7d", WEBHOOK),
+    ("backoff", ["8d"], "at most 100 pauses, each of at most 7d", WEBHOOK),
     ("headers", {"Host": "a"}, "Host is set by the node", WEBHOOK),
     ("target_cluster", "", "expected a non-empty string", FORWARD),
     ("target_topic", "hooks.a", 'the prefix "hooks." is reserved for the cluster', FORWARD),
@@ -314,8 +317,8 @@ BAD: list[tuple[str, Any, str, Mapping[str, Any]]] = [
         "expected an array of statuses from 300 to 599, or classes such",
         WEBHOOK,
     ),
-    ("retry_pauses", [5], 'expected an array of durations, such as ["5s", "5m"]', WEBHOOK),
-    ("disable_after_ms", -1, "expected an integer from 0 to 31536000000", WEBHOOK),
+    ("backoff", [5], 'expected an array of durations, such as ["5s", "5m"]', WEBHOOK),
+    ("disable_after", "366d", "expected a duration from 0ms to 365d", WEBHOOK),
     ("disable_on_gone", 410, "expected true or false", WEBHOOK),
     ("mode", 644, "mode: expected permissions such as 0o644 or 0o600: only the", FILE),
     ("mode", 400, "mode: expected permissions such as 0o644 or 0o600: only the", FILE),
@@ -341,21 +344,21 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str]] = [
         'concurrency: must be 1: order_by = "handler" runs events one',
     ),
     (
-        {**SHELL, "debounce_ms": 5, "throttle_ms": 5},
-        "throttle_ms: cannot be combined with debounce",
+        {**SHELL, "debounce": "5ms", "throttle": "5ms"},
+        "throttle: cannot be combined with debounce",
     ),
     (
-        {**SHELL, "debounce_ms": 5, "batch_max": 2},
-        "debounce_ms: cannot be combined with batch_max: it keeps only",
+        {**SHELL, "debounce": "5ms", "batch_max": 2},
+        "debounce: cannot be combined with batch_max: it keeps only",
     ),
     (
-        {**SHELL, "throttle_ms": 5, "batch_max": 2},
-        "throttle_ms: cannot be combined with batch_max: it keeps only",
+        {**SHELL, "throttle": "5ms", "batch_max": 2},
+        "throttle: cannot be combined with batch_max: it keeps only",
     ),
-    ({**SHELL, "debounce_ms_max": 5}, "debounce_ms_max: has no effect without debounce"),
-    ({**SHELL, "debounce_ms": 5, "debounce_ms_max": 4}, "must not be below debounce (5 ms)"),
-    ({**SHELL, "batch_wait_ms": 5}, "batch_wait_ms: has no effect unless batch_max is above 1"),
-    ({**SHELL, "breaker_open_ms": 5}, "breaker_open_ms: has no effect without breaker_failures"),
+    ({**SHELL, "debounce_max": "5ms"}, "debounce_max: has no effect without debounce"),
+    ({**SHELL, "debounce": "5ms", "debounce_max": "4ms"}, "must not be below debounce (5 ms)"),
+    ({**SHELL, "batch_wait": "5ms"}, "batch_wait: has no effect unless batch_max is above 1"),
+    ({**SHELL, "breaker_open": "5ms"}, "breaker_open: has no effect without breaker_failures"),
     (
         {**SHELL, "pattern": "hooks.hook.*", "report_executions": True},
         "report_executions: has no effect for events below hooks.hook.",
@@ -368,7 +371,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str]] = [
     ({**SHELL, "job_priority": "high"}, 'job_priority: requires execution_mode = "job"'),
     ({**SHELL, "job": "x"}, "job: has no effect without queue"),
     ({**SHELL, "queue": "mail"}, "pattern: has no effect with queue: the handler receives jobs,"),
-    ({**WORKS, "retry_count": 1}, "retry_count: has no effect with queue: the handler receives"),
+    ({**WORKS, "max_attempts": 2}, "max_attempts: has no effect with queue: the handler receives"),
     ({**WORKS, "scope": "node"}, 'scope: must be "cluster" or "selector": a job runs on any one'),
     ({**WORKS, "name": "a..b"}, 'name: "a..b" is also the job name, so it must be a valid user'),
     ({**SUBMITS, "name": "hooks.x"}, 'name: "hooks.x" is also the job name, so it must be a valid'),
@@ -428,8 +431,9 @@ def test_valid_values_are_accepted(
 ) -> None:
     """The definition holds the parsed form of the value."""
     definition = parsed({**others, key: value})
-    is_own = key in definition.type.settings.declared_keys()
-    assert getattr(definition.settings if is_own else definition, key) == expected
+    field = FIELDS[key]
+    is_own = field in definition.type.settings.declared_keys()
+    assert getattr(definition.settings if is_own else definition, field) == expected
 
 
 @pytest.mark.parametrize(("key", "value", "expected", "others"), BAD)
@@ -453,12 +457,12 @@ def test_keys_that_contradict_each_other_are_refused(
 
 def test_every_key_is_tried_and_every_field_has_a_key() -> None:
     """Every key has a valid and an invalid case above, and every field can be set by a key."""
-    assert {key for key, *_ in GOOD} | {"pattern"} == set(KEYS)
-    assert {key for key, *_ in BAD} | {"pattern"} == set(KEYS)
+    assert {key for key, *_ in GOOD} | {"pattern"} == set(FIELDS)
+    assert {key for key, *_ in BAD} | {"pattern"} == set(FIELDS)
     assert defaults().keys() == set(KEYS)
 
 
-@pytest.mark.parametrize("key", [key for key in KEYS if len(key) > 4])
+@pytest.mark.parametrize("key", [key for key in FIELDS if len(key) > 4])
 def test_a_misspelt_key_is_recognized(key: str) -> None:
     """Swapping two letters still suggests the intended key."""
     misspelt = key[:2] + key[3] + key[2] + key[4:]
@@ -495,20 +499,20 @@ def test_a_file_handler_derives_its_defaults() -> None:
     assert (members.scope, members.order_by, members.partitions) == (Scope.NODE, "handler", 1)
     assert (members.pattern.text, members.filter) == ("hooks.cluster.>", None)
     assert members.debounce_ms == 200
-    keys = parsed({**FILE, "source": 'tar"gets/', "debounce_ms": 7})
+    keys = parsed({**FILE, "source": 'tar"gets/', "debounce": "7ms"})
     assert keys.pattern.text == "hooks.kv.*"
     assert keys.filter == 'event.key != null && event.key.startsWith("tar\\"gets/")'
     assert keys.debounce_ms == 7
     chosen = parsed({**FILE, "source": "a/", "pattern": "hooks.kv.write_committed"})
     assert (chosen.pattern.text, chosen.filter) == ("hooks.kv.write_committed", None)
-    throttled = parsed({**FILE, "throttle_ms": 50})
+    throttled = parsed({**FILE, "throttle": "50ms"})
     assert (throttled.throttle_ms, throttled.debounce_ms) == (50, 0)
 
 
 def test_bounds_are_those_of_the_node() -> None:
     """The accepted ranges depend on the node's limits."""
     limits = HookLimits(retry_count_max=20, labels_max=1)
-    definition, problems = parse_handler({**SHELL, "retry_count": 20}, limits=limits)
+    definition, problems = parse_handler({**SHELL, "max_attempts": 21}, limits=limits)
     assert definition is not None, problems
     selector = {**SHELL, "scope": "selector", "selector": {"a": "1", "b": "2"}}
     _, problems = parse_handler(selector, limits=limits)

@@ -1,11 +1,21 @@
-"""The names that handlers share with jobs."""
+"""The names that users write, and those of the fields, which the protocol has."""
+
+from typing import Any
 
 import pytest
 
+from hooks.configuration.assembly import assemble
 from hooks.configuration.handlers import parse_handler
+from hooks.configuration.keys import KEYS
+from hooks.configuration.sections import HooksConfig
+from hooks.configuration.tables import written_names
 from hooks.execution.scheduling.rates import KeyRate
 from hooks.execution.scheduling.retry import policy_of
 from hooks.limits import DEFAULT_LIMITS
+from hooks.workers.definitions import parse_declaration
+from tests.hooks.configuration.declarations import function
+from tremula import hook
+from tremula.runtime.loading.worker_hooks import find_hooks
 
 PYTHON = {"name": "h", "pattern": ">", "type": "in_process", "handler_id": "f"}
 SHELL = {"name": "h", "pattern": ">", "type": "shell", "command": "/bin/true"}
@@ -18,17 +28,42 @@ SHELL = {"name": "h", "pattern": ">", "type": "shell", "command": "/bin/true"}
         ({"rate": "100/1m"}, {"rate_limit": "100/m"}),
         ({"rate_per_key": "10/5s"}, {"rate_limit_per_key": "10/5000ms"}),
         ({"backoff": "2s"}, {"retry_pauses": ["2s"]}),
+        ({"debounce": "2s"}, {"debounce_ms": 2_000}),
         ({"priority": "high"}, {"priority": 50}),
     ],
 )
 def test_both_spellings_define_the_same_handler(
     shared: dict[str, object], original: dict[str, object]
 ) -> None:
-    """Changing the spelling changes no policy."""
+    """A file and a request give the same policy."""
     for table in PYTHON, SHELL:
         handler, problems = parse_handler(table | shared)
         assert not problems
-        assert handler == parse_handler(table | original)[0]
+        assert handler == parse_handler(table | original, is_protocol=True)[0]
+
+
+def test_a_file_names_only_two_fields() -> None:
+    """The name of any other field that has a spelling is an unknown key, and has no effect."""
+    fields = KEYS.keys() - written_names(KEYS).keys()
+    for field in fields - {"timeout_ms", "retry_count"}:
+        _, (problem,) = parse_handler(SHELL | {field: 1})
+        assert str(problem).startswith(f"{field}: unknown key")
+    handler, _ = parse_handler(SHELL | {"timeout_ms": 2_000, "retry_count": 5})
+    assert handler is not None
+    assert handler == parse_handler(SHELL | {"timeout": "2s", "max_attempts": 6})[0]
+
+
+@pytest.mark.parametrize("option", ["timeout_ms", "retry_count", "debounce_ms"])
+def test_a_hook_cannot_name_a_field_but_a_worker_may_send_it(option: str) -> None:
+    """A node and a worker each refuse the keyword in their own code."""
+    options: Any = {option: 1}
+    message = f"{option}: @hook has no such option"
+    (problem,) = assemble(HooksConfig(), [function("h", "a.>", **options)]).problems
+    assert problem.text == message
+    (in_worker,) = find_hooks([hook("a.>", name="h", **options)(lambda context: None)])["h"]
+    assert str(in_worker.declaration).startswith(message)
+    sent = parse_declaration({"name": "h", "pattern": "a.>", **options}, DEFAULT_LIMITS)
+    assert getattr(sent, option) == 1
 
 
 @pytest.mark.parametrize(

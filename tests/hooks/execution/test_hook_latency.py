@@ -18,7 +18,7 @@ PROMPT_S = 1.0  # of virtual time, on the simulator's slow links
 def long_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     """The last table of a simulated node's configuration is `[limits.hooks]`."""
     config_text = Machine._config_text
-    setting = "checkpoint_ms = 4000\n"
+    setting = "checkpoint = '4s'\n"
     monkeypatch.setattr(Machine, "_config_text", lambda machine: config_text(machine) + setting)
 
 

@@ -78,8 +78,8 @@ async def test_reload_replaces_the_host_only_if_modules_load(tmp_path: Path) -> 
             (tmp_path / "reloaded_handlers.py").write_text("raise RuntimeError('half-written')")
             with pytest.raises(HooksRefused, match="half-written"):
                 await hooks.reload(modules)
-            write_module(tmp_path, "bad", more='retry_count="many"')
-            with pytest.raises(HooksRefused, match="retry_count"):
+            write_module(tmp_path, "bad", more='max_attempts="many"')
+            with pytest.raises(HooksRefused, match="max_attempts"):
                 await hooks.reload(modules)
             assert hooks.host.pid == first_pid
             order(cluster, "k2")

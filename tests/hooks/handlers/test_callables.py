@@ -30,7 +30,7 @@ async def runner(request: pytest.FixtureRequest, nursery: trio.Nursery) -> Async
 
 
 async def _run(runner: Runner, name: str, value: bytes = b"", timeout_ms: int = 30_000) -> Outcome:
-    handler = definition(name=name, timeout_ms=timeout_ms)
+    handler = definition(name=name, timeout=f"{timeout_ms}ms")
     return await runner.execute(attempt(handler, write_event(value=value)))
 
 

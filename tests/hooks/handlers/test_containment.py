@@ -26,9 +26,9 @@ pytestmark = pytest.mark.slow
 DAEMON = Path(__file__).with_name("daemon.py")
 SETTINGS = f"""
 [limits.hooks]
-handler_timeout_ms_max = {LONG_TIMEOUT_MS}
-drain_ms_max = {2 * LONG_TIMEOUT_MS}
-shell_grace_ms = 500
+handler_timeout_max = "{LONG_TIMEOUT_MS}ms"
+drain_max = "{2 * LONG_TIMEOUT_MS}ms"
+shell_grace = "500ms"
 
 [hooks]
 modules = ["tests.hooks.handlers.harmful_handlers"]
@@ -39,8 +39,8 @@ name = "{name}"
 pattern = "harm.shell-{topic}"
 type = "shell"
 start = "earliest"
-retry_count = 0
-timeout_ms = {timeout_ms}
+max_attempts = 1
+timeout = "{timeout_ms}ms"
 env = ["RUNS_FOLDER"]
 {keys}
 """

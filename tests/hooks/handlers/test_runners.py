@@ -51,7 +51,7 @@ async def running(kind: str) -> AsyncIterator[Runner]:
 
 
 def attempt_for(name: str, value: str = "0", timeout_ms: int = 30_000, **fields: object) -> Attempt:
-    handler = definition(name=name, timeout_ms=timeout_ms)
+    handler = definition(name=name, timeout=f"{timeout_ms}ms")
     return attempt(handler, write_event(value=value.encode()), **fields)
 
 
@@ -120,11 +120,11 @@ async def test_a_sync_handler_has_no_cancel_scope(kind: str) -> None:
 async def test_a_handlers_client_carries_its_cause(kind: str, name: str, how: str) -> None:
     """A handler's requests name its event as the cause, and count one more hop."""
     event = write_event(7, correlation_id="order-1", hops=2)
-    request = attempt(definition(name=name, timeout_ms=30_000), event)
+    request = attempt(definition(name=name, timeout="30s"), event)
     async with running(kind) as runner:
         output = text_of(await runner.execute(request))
         assert output == f"hello {how} {name} order-1 7 3"
-        request = attempt(definition(name=name, timeout_ms=30_000), write_event(8))
+        request = attempt(definition(name=name, timeout="30s"), write_event(8))
         assert text_of(await runner.execute(request)) == f"hello {how} {name} 8 8 1"
 
 

@@ -138,7 +138,7 @@ async def test_hanging_receivers_do_not_use_up_the_descriptors_of_a_host() -> No
     """A host that starts with a low soft limit raises it."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with running_receiver() as receiver, socket.create_server(("127.0.0.1", 0)) as silent:
-        hanging = webhook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_ms=30_000)
+        hanging = webhook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout="30s")
         async with running() as host, trio.open_nursery() as nursery:
             assert host.pid is not None
             resource.prlimit(host.pid, resource.RLIMIT_NOFILE, (64, limits[1]))

@@ -165,7 +165,7 @@ async def test_endless_or_silent_response_is_bounded() -> None:
         async with running() as host:
             assert isinstance(await sent(host, webhook(receiver.url)), Succeeded)
             url = f"http://127.0.0.1:{silent.getsockname()[1]}/"
-            outcome = await sent(host, webhook(url, timeout_ms=200))
+            outcome = await sent(host, webhook(url, timeout="200ms"))
     assert isinstance(outcome, Failed)
     assert outcome.kind is FailureKind.TIMEOUT
 
@@ -218,9 +218,9 @@ async def test_misbehaving_receiver_takes_bounded_time(
 
     with running_receiver(closing) as receiver, running_receiver() as healthy:
         async with running() as host:
-            await sent(host, webhook(healthy.url, timeout_ms=30_000))  # this imports the sender
+            await sent(host, webhook(healthy.url, timeout="30s"))  # this imports the sender
             timeout_ms = 1_500 if error == "timeout" else 30_000
-            outcome = await sent(host, webhook(receiver.url, timeout_ms=timeout_ms))
+            outcome = await sent(host, webhook(receiver.url, timeout=f"{timeout_ms}ms"))
     assert isinstance(outcome, Succeeded) == is_taken
     assert isinstance(outcome, Succeeded) or error in outcome.error
 
@@ -233,7 +233,7 @@ async def test_hanging_receivers_do_not_block_others() -> None:
         socket.create_server(("127.0.0.1", 0), backlog=200) as silent,
         ExitStack() as accepted,
     ):
-        hanging = webhook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_ms=30_000)
+        hanging = webhook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout="30s")
         async with running() as host, trio.open_nursery() as nursery:
             nursery.cancel_scope.deadline = trio.current_time() + 25  # before they time out
             for number in range(100):

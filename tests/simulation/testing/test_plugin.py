@@ -193,7 +193,7 @@ def test_unknown_name_gets_a_suggestion() -> None:
         ([nothing], {}, "nothing is not a function with @hook"),
         (remembering_hooks, {}, r"as in hooks=\[tests.simulation.testing.remembering_hooks\]"),
         ([remembering_hooks], {"delver": nothing}, r'did you mean "deliver"'),
-        ([hook("hooks.kv.*", timeout_ms=-1)(lambda context: None)], {}, "timeout_ms"),
+        ([hook("hooks.kv.*", timeout="0ms")(lambda context: None)], {}, "timeout"),
     ],
 )
 def test_bad_hooks_are_refused_before_the_run(

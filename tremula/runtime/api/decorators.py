@@ -31,7 +31,7 @@ from tremula.jobs.functions import DEFINITION, JobFunction
 from tremula.jobs.options import JobOptions, check_default_options
 from tremula.jobs.periodic import Schedules
 from tremula.jobs.retention import parse_keep
-from tremula.runtime.api.hook_options import HookKeywords, Scope
+from tremula.runtime.api.hook_options import HookOptions, Scope
 from tremula.runtime.api.injected import parse_injected
 from tremula.runtime.api.marks import MARK, Mark, set_mark, with_attributes
 from tremula.runtime.project import Isolation, Loop, validate
@@ -63,7 +63,7 @@ def hook(
     *,
     name: str | None = None,
     loop: Loop | None = None,
-    **options: Unpack[HookKeywords],
+    **options: Unpack[HookOptions],
 ) -> Callable[[_F], _F]:
     """Mark a sync or async function as a handler for topics that match `pattern`.
 
@@ -109,7 +109,7 @@ def _marker(
 
 def given_options(options: Mapping[str, object]) -> dict[str, object]:
     """Return a hook's options in the form of a `[[hooks.handlers]]` table of the configuration."""
-    known = HookKeywords.__annotations__
+    known = HookOptions.__annotations__
     given = {key: value for key, value in options.items() if value is not None or key not in known}
     if given.pop("on_reset", None):
         given["on_reset"] = True
@@ -251,7 +251,7 @@ def _split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str
     defaults = {name: options[name] for name in options if name in JobOptions.__annotations__}
     if defaults.get("concurrency_key") is None:
         defaults.pop("concurrency", None)
-    only_for_jobs = {*defaults, "schedule"} - {"timeout", "timeout_ms"}
+    only_for_jobs = {*defaults, "schedule"} - {"timeout"}
     return defaults, {name: options[name] for name in options if name not in only_for_jobs}
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar, Unpack
 
 from tremula.events.key_changes import RESET
 from tremula.runtime.api.decorators import LOOP, given_options
-from tremula.runtime.api.hook_options import HookKeywords
+from tremula.runtime.api.hook_options import HookOptions
 from tremula.runtime.api.marks import MARK, Mark, function_name, set_mark
 from tremula.runtime.project import Loop
 
@@ -44,7 +44,7 @@ class HookGroup:
     """
 
     def __init__(
-        self, name: str, *, loop: Loop | None = None, **options: Unpack[HookKeywords]
+        self, name: str, *, loop: Loop | None = None, **options: Unpack[HookOptions]
     ) -> None:
         self.name = name  # the name of its handler
         self._loop = loop

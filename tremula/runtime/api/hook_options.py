@@ -53,20 +53,3 @@ class HookOptions(TypedDict, total=False):
     enabled: bool | None  # whether the handler is enabled initially
     required: bool | None  # do not start if the handler cannot load
     report_executions: bool | None  # emit `hooks.hook.executed` for each handled event
-
-
-class HookKeywords(HookOptions, total=False):
-    """All `HookOptions`, and their older spellings (docs/reference/older-forms.md)."""
-
-    retry_count: int | None  # `max_attempts` minus one
-    retry_pauses: Sequence[Duration] | None  # `backoff`
-    rate_limit: str | None  # `rate`
-    rate_limit_per_key: str | None  # `rate_per_key`
-    timeout_ms: int | None  # `timeout` in milliseconds
-    retry_for_ms: int | None  # `retry_for` in milliseconds
-    backoff_max_ms: int | None  # `backoff_max` in milliseconds
-    breaker_open_ms: int | None  # `breaker_open` in milliseconds
-    debounce_ms: int | None  # `debounce` in milliseconds
-    debounce_ms_max: int | None  # `debounce_max` in milliseconds
-    throttle_ms: int | None  # `throttle` in milliseconds
-    batch_wait_ms: int | None  # `batch_wait` in milliseconds

@@ -15,6 +15,7 @@ from fnmatch import fnmatchcase
 from types import ModuleType
 from typing import Any
 
+from tremula.events.topics import did_you_mean
 from tremula.jobs.definition import Policy, is_job
 from tremula.runtime.api.decorators import validate_function
 from tremula.runtime.api.hook_group import (
@@ -24,6 +25,7 @@ from tremula.runtime.api.hook_group import (
     options_of,
     reset_of,
 )
+from tremula.runtime.api.hook_options import HookOptions
 from tremula.runtime.api.marks import MARK, Mark, function_name
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.payloads import missing_context, validate_hook
@@ -110,7 +112,11 @@ def _problem_of(function: Function, batch_max: object) -> str | None:
 
 
 def _declare(name: str, module: str, options: Mapping[str, object]) -> dict[str, object] | str:
-    """Return a hook's declaration, or an error text if msgpack cannot encode an option."""
+    """Return a hook's declaration, or an error text for an unknown or unencodable option."""
+    known = HookOptions.__annotations__
+    for option in options:
+        if option not in (*known, "pattern", "functions"):
+            return f"{option}: @hook has no such option{did_you_mean(option, known)}"
     declaration = {**options, "name": name, "defined_in": module}
     for option, value in declaration.items():
         try:

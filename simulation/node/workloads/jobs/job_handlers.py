@@ -65,7 +65,7 @@ class JobHandlers(ClientsWorkload):
         """See `Workload`."""
         add_labels(machine)
         for name, concurrency in CONCURRENCY.items():
-            options: Any = {"concurrency": concurrency, "timeout_ms": HANDLER_TIMEOUT_MS}
+            options: Any = {"concurrency": concurrency, "timeout": f"{HANDLER_TIMEOUT_MS}ms"}
             options |= {"scope": "selector", "selector": SELECTOR}
             registry.add(job(ON_NODES, name, name=name, **options)(self._handler(machine, name)))
 

@@ -13,8 +13,7 @@ from cluster.core.config import ConfigError, NodeConfig, load
 from cluster.core.config.gateway import Settings, settings_of
 from cluster.core.config.models import SECTIONS
 from cluster.core.config.reference import key_paths
-from docs.tools.configuration import render_older_keys, render_reference
-from hooks.configuration.durations import without_unit
+from docs.tools.configuration import render_reference
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.toml_files import key_lines, line_of
 from tests.harness.paths import ROOT
@@ -55,12 +54,12 @@ def test_shipped_configurations_are_valid(name: str) -> None:
 
 def test_the_reference_lists_every_key() -> None:
     """Each key has a row with its type, default and description, or a section of its own."""
-    reference = render_reference() + render_older_keys()
+    reference = render_reference()
     for path in key_paths():
         name = path.rpartition(".")[2]
         assert f"`{name}`" in reference or f"[{path}" in reference, path
     assert '| `heartbeat` | duration from 5ms to 10s | `"50ms"` | ' in reference
-    assert "| `heartbeat_ms` | `heartbeat` |" in reference
+    assert reference.index("## `[[hooks.veto]]`") < reference.index("### `[raft]`")
     assert "| `data_dir` | path | required | " in reference
 
 
@@ -79,7 +78,7 @@ def test_all_problems_are_listed_with_line_and_nearest_spelling(tmp_path: Path) 
 name = "a b"
 dat_dir = "x"
 [raft]
-heartbeat_ms = "50"
+heartbeat = 50
 [log]
 level = "warnin"
 [hoks]
@@ -102,7 +101,7 @@ pattern = "hooks.kv.write_commited"
         r'node\.toml:3: node\.dat_dir: unknown key; did you mean "data_dir"\?',
         r"node\.toml:12: cluster\.peers\[1\]\.address: is required",
         r'node\.toml:12: cluster\.peers\[1\]\.adress: .*; did you mean "address"\?',
-        r"node\.toml:5: raft\.heartbeat_ms: expected an integer .*, got '50'",
+        r"node\.toml:5: raft\.heartbeat: expected a duration such as .*",
         r"node\.toml:7: log\.level: expected .*, got 'warnin'; did you mean \"warning\"\?",
         r"node\.toml:18: hooks\.handlers\[0\]\.pattern: .*"
         r'did you mean "hooks\.kv\.write_committed"\?',
@@ -155,13 +154,14 @@ def test_certificates_come_together_and_exclude_insecure(tmp_path: Path) -> None
         ('[gateway]\ncors_origins = ["*"]', "gateway.cors_origins: '*' is not the origin"),
         ("[limits.gateway]\ncallers_max = 0", "callers_max) > 0"),
         (INCOMING * 2, 'node.toml:12: webhooks.incoming[1].path: "/a" is listed twice:'),
-        ("[raft]\nheartbeat_ms = 150", "at least 3 heartbeats, 450 ms"),
-        ("[raft]\nelection_timeout_max_ms = 300", "above election_timeout_min (300 ms)"),
-        ("[raft]\nheartbeat_ms = 1", "expected an integer from 5 to 10000"),
+        ("[raft]\nheartbeat = '150ms'", "at least 3 heartbeats, 450 ms"),
+        ("[raft]\nelection_timeout_max = '300ms'", "above election_timeout_min (300 ms)"),
+        ("[raft]\nheartbeat = '1ms'", "expected a duration from 5ms to 10s"),
+        ("[raft]\nheartbeat_ms = 60", 'heartbeat_ms: unknown key; did you mean "heartbeat"?'),
         ("[limits.client]\npage_rows_max = 90000", "page_rows_max <= RANGE_ROWS_MAX"),
         (
-            "[limits.hooks]\nkeepalive_ms = 9000",
-            "member_ttl_ms - lease_margin_ms (one lost keepalive must not end the session)",
+            "[limits.hooks]\nkeepalive = '9s'",
+            "member_ttl - lease_margin, in milliseconds (one lost keepalive must not end the",
         ),
     ],
 )
@@ -243,7 +243,7 @@ def test_environment_overrides_keys(tmp_path: Path) -> None:
         tmp_path,
         MINIMAL,
         TREMULA__NODE__NAME="1",
-        TREMULA__RAFT__HEARTBEAT_MS="20",
+        TREMULA__RAFT__HEARTBEAT="20ms",
         TREMULA__CLUSTER__JOIN='["127.0.0.1:5"]',
         TREMULA__HOOKS__ENABLED="false",
         TREMULA_ENDPOINTS="not ours",
@@ -261,7 +261,7 @@ def test_environment_overrides_only_the_named_nested_keys(tmp_path: Path) -> Non
         MINIMAL + text + "[limits.hooks]\neffects_per_event_max = 7\n",
         TREMULA__NODE__LABELS__RACK="1",
         TREMULA__HOOKS__WEBHOOKS='{ open_networks = ["127.0.0.0/8"] }',
-        TREMULA__LIMITS__HOOKS__WAIT_MS_MAX="900",
+        TREMULA__LIMITS__HOOKS__WAIT_MAX="900ms",
     )
     assert config.node.labels == {"zone": "a", "rack": "1"}
     rules, limits = config.hooks.webhooks, config.limits.hooks
@@ -285,7 +285,7 @@ def test_environment_problems_name_the_variable(tmp_path: Path) -> None:
         f"environment variable TREMULA__{name}"
         for name in ("RAFT__HEARTBEAT", "LOG__LEVEL", "NODE")
     }
-    assert any("heartbeat_ms takes milliseconds" in problem for problem in problems)
+    assert any("expected a duration" in problem for problem in problems)
 
 
 @pytest.mark.parametrize("path", ['"/data"', "'/data'", "$HOME/data", " /data"])
@@ -446,12 +446,12 @@ def test_no_key_is_accepted_and_then_ignored() -> None:
     )
     paths = [path for path in key_paths() if not path.startswith("hooks")]
     keys = {path.rpartition(".")[2] for path in paths}
-    keys -= without_unit(keys).keys()
+    code = code.replace("_ms", "")  # the field of a duration has its unit
     assert [key for key in keys if not re.search(rf"""\.{key}\b|\["{key}"\]""", code)] == []
 
 
-def test_millisecond_keys_accept_durations(tmp_path: Path) -> None:
-    """Every `_ms` key also accepts a duration, and the environment can override either form."""
+def test_durations_become_milliseconds(tmp_path: Path) -> None:
+    """That holds in every section, and in the environment."""
     text = (
         f'{MINIMAL}[raft]\nheartbeat = "70ms"\n[limits.hooks]\ndrain_max = "1m"\n'
         '[[hooks.handlers]]\nname = "h"\npattern = "a.>"\ntype = "shell"\ncommand = "true"\n'
@@ -461,9 +461,7 @@ def test_millisecond_keys_accept_durations(tmp_path: Path) -> None:
     assert config.raft.heartbeat_ms == 70
     assert config.limits.hooks.drain_ms_max == 60_000
     assert config.hooks.handlers[0].timeout_ms == 7_000
-    for name, value in (("HEARTBEAT", "80ms"), ("HEARTBEAT_MS", "80")):
-        changed = _load(tmp_path, text, **{f"TREMULA__RAFT__{name}": value})
-        assert changed.raft.heartbeat_ms == 80
+    assert _load(tmp_path, text, TREMULA__RAFT__HEARTBEAT="80ms").raft.heartbeat_ms == 80
 
 
 def test_an_invalid_duration_is_reported_at_its_key(tmp_path: Path) -> None:
@@ -471,13 +469,13 @@ def test_an_invalid_duration_is_reported_at_its_key(tmp_path: Path) -> None:
     text = (
         f'{MINIMAL}[raft]\nheartbeat = 70\nelection_timeout_min = "1d"\n'
         '[[hooks.handlers]]\nname = "h"\npattern = "a.>"\ntype = "shell"\ncommand = "true"\n'
-        'timeout = "7h"\nthrottle = "1s"\nthrottle_ms = 1000\n'
+        'timeout = "7h"\nmax_attempts = 2\nretry_count = 1\n'
     )
     assert [problem.partition(": ")[2] for problem in sorted(_problems(tmp_path, text))] == [
         "hooks.handlers[0].timeout: expected a duration from 1ms to 30s",
-        "hooks.handlers[0].throttle: cannot be combined with throttle_ms, which is the same"
+        "hooks.handlers[0].max_attempts: cannot be combined with retry_count, which is the same"
         " setting",
-        'raft.heartbeat: expected a duration such as "5s"; heartbeat_ms takes milliseconds',
+        'raft.heartbeat: expected a duration such as "5s"',
         "raft.election_timeout_min: expected a duration from 20ms to 1m",
     ]
 

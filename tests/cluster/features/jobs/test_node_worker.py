@@ -59,7 +59,7 @@ def early(context):
         raise Snooze("100ms")
     return context.attempt
 
-@hook("bills.*", retry_count=1)
+@hook("bills.*", max_attempts=2)
 def bill(context):
     context.log.info("looking", attempt=context.attempt)
     raise LookupError("no such customer")
@@ -77,7 +77,7 @@ pattern = "bills.*"
 type = "shell"
 command = "echo to paper; exit 7"
 shell = true
-retry_count = 0
+max_attempts = 1
 [[hooks.handlers]]
 name = "export"
 queue = "exports"

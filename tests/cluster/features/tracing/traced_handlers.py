@@ -7,7 +7,7 @@ from tremula import Effect, HookContext, hook, job, open_client, publish, submit
 SECRET = "a-value-that-no-span-may-contain"
 
 
-@hook("hooks.kv.*", start="earliest", retry_count=1)
+@hook("hooks.kv.*", start="earliest", max_attempts=2)
 def on_order(context: HookContext) -> list[Effect]:
     if not (context.event.key or "").startswith("orders/"):
         return []

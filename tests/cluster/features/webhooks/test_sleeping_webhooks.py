@@ -22,7 +22,7 @@ from tests.harness.servers.receiver import responding, running_receiver
 from tests.harness.waiting import until
 from tremula.client import TrioClient, open_trio_client
 
-SETTINGS = OPENED + "[limits.hooks]\nwebhook_idle_ms = 200\n"
+SETTINGS = OPENED + "[limits.hooks]\nwebhook_idle = '200ms'\n"
 COUNT = 9
 BUSY_COUNT = 400
 
@@ -59,7 +59,7 @@ async def test_sleeping_webhooks_wake_although_a_node_is_dead(tmp_path: Path) ->
 async def test_a_woken_webhook_does_not_wait_for_a_disconnected_node(tmp_path: Path) -> None:
     """With this idle time, the periodic scan for groups without members comes too late."""
     with running_receiver() as receiver:
-        settings = OPENED + "[limits.hooks]\nwebhook_idle_ms = 3600000\n"
+        settings = OPENED + "[limits.hooks]\nwebhook_idle = '1h'\n"
         async with (
             RealCluster(tmp_path, settings=settings) as cluster,
             cluster.client("a") as client,
@@ -152,8 +152,8 @@ async def test_a_receivers_pause_does_not_pass_to_the_first_url(
 @pytest.mark.costly
 async def test_a_paused_node_takes_no_events_from_one_that_can_send(tmp_path: Path) -> None:
     """The paused node loses its session, and returns while the webhook is busy."""
-    settings = OPENED + "[limits.hooks]\nwebhook_idle_ms = 1000\nmember_ttl_ms = 3000\n"
-    settings += "keepalive_ms = 500\n"
+    settings = OPENED + "[limits.hooks]\nwebhook_idle = '1s'\nmember_ttl = '3s'\n"
+    settings += "keepalive = '500ms'\n"
     with running_receiver(responding(429, Retry_After="3600"), responding(204)) as receiver:
         async with RealCluster(tmp_path, settings=settings) as cluster:
             async with cluster.client() as client:

@@ -24,7 +24,7 @@ from tremula.file_watch import REWRITES_MAX
 
 pytestmark = pytest.mark.slow
 
-NODE = '[node]\nname = "a"\ndata_dir = "d"\n[limits.hooks]\nwatch_poll_ms = 10\n[hooks]\n'
+NODE = '[node]\nname = "a"\ndata_dir = "d"\n[limits.hooks]\nwatch_poll = "10ms"\n[hooks]\n'
 DIRECTORY = 'directory = "hooks.d"\n'
 HOOK = 'from tremula import hook\n@hook("t", name="{}")\ndef handle(context): pass\n'
 TABLE = '[[handlers]]\nname = "table"\npattern = "t"\ntype = "shell"\ncommand = ["true"]\n'

@@ -43,7 +43,7 @@ async def slow(context: HookContext) -> None:
 """
 SETTINGS: Final = """
 [limits.hooks]
-floor_checkpoint_ms = 200
+floor_checkpoint = "200ms"
 
 [hooks]
 modules = ["lags"]
