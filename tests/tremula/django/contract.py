@@ -383,7 +383,8 @@ def test_an_override_from_before_the_upgrade_needs_no_signature(tasks: Any) -> N
 
 
 ENQUEUE_IN_SHARED_QUEUES = """
-import django
+import django, sys, tremula.client.client
+sys.modules["tremula.client.client"].VERSION = "data"  # a node refuses a client that says 0.4
 django.setup()
 from tests.harness.django_project.tasks import echo
 assert not hasattr(echo.get_backend(), "job_queue")

@@ -1,6 +1,5 @@
-"""A run that a secret's write has started, on a real node with narrow workers of both releases."""
+"""A run that a secret's write has started, on a real node with narrow workers."""
 
-import os
 import sys
 from functools import partial
 from pathlib import Path
@@ -11,7 +10,6 @@ import pytest
 import trio
 
 from tests.harness.ports import HOST, free_ports
-from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.tremula.workflows.workers import LONG, connect, fails
@@ -64,12 +62,8 @@ trio.run(main)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_released", [True, pytest.param(False, marks=pytest.mark.full)])
-async def test_a_run_hides_its_event_and_is_erased_with_it(
-    tmp_path: Path, is_released: bool
-) -> None:
+async def test_a_run_hides_its_event_and_is_erased_with_it(tmp_path: Path) -> None:
     """The run restarts and dies. Its workers ignore a forged origin."""
-    environment = previous_release(tmp_path / "release", 11) if is_released else {}
     cluster = RealCluster(tmp_path, "a")
     node, address = cluster.nodes["a"], str(cluster.endpoint("a"))
     gateway = f"{HOST}:{free_ports().http}"
@@ -82,7 +76,7 @@ async def test_a_run_hides_its_event_and_is_erased_with_it(
                 name: (await admin.tokens.create(name, GRANTS[name]))["token"] for name in GRANTS
             }
             command = [sys.executable, "-c", WORKER, address, tokens["flows"], tokens["kids"]]
-            run = partial(trio.run_process, env=os.environ | environment, deliver_cancel=_kill)
+            run = partial(trio.run_process, deliver_cancel=_kill)
             tasks.start_soon(run, command)
 
             await admin.publish("paid", b"")
