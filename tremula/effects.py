@@ -362,8 +362,8 @@ def compare(key: str, field: str, operator: str, operand: bytes | str | int | bo
 
 def txn(
     compares: Iterable[Sequence[object]],
-    then: Iterable[Effect | Sequence[object]] = (),
-    otherwise: Iterable[Effect | Sequence[object]] = (),
+    then: Iterable[Effect] = (),
+    otherwise: Iterable[Effect] = (),
 ) -> Effect:
     """Apply `then` if every condition holds, else `otherwise`; either is a success."""
     expected = "a list of compare(...) conditions"
@@ -371,13 +371,14 @@ def txn(
     return Effect("txn", (conditions, items(then), items(otherwise)))
 
 
-def items(effects: Iterable[Effect | Sequence[object]]) -> list[Operation]:
-    """Convert effects to the items of a batch or transaction. Hand-written items are kept."""
+def items(effects: Iterable[Effect]) -> list[Operation]:
+    """Convert effects to the items of a batch or transaction."""
     expected = "a list of effects, such as [put(...)]"
-    return [
-        [each.name, *each.arguments] if isinstance(each, Effect) else checked_list(each, expected)
-        for each in checked_list(as_list(effects), expected)
-    ]
+    given = checked_list(as_list(effects), expected)
+    for each in given:
+        if not isinstance(each, Effect):
+            raise TypeError(f"expected {expected}, but found {type(each).__name__}")
+    return [[each.name, *each.arguments] for each in given]
 
 
 def checked_list(given: Any, expected: str) -> list[Any]:

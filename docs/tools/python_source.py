@@ -62,7 +62,6 @@ def read_facade(facade: type, original: type) -> dict[str, Definition]:
     for name, own in members.items():
         wrapped = read_members(original).get("aclose" if name == "close" else name)
         if wrapped is not None:
-            wrapped = read_members(original).get(wrapped.default, wrapped)  # as `resign = release`
             members[name] = replace(
                 wrapped,
                 description=wrapped.description or own.description,

@@ -79,7 +79,7 @@ def run_case(client: Client, place: str, case: Case, trace: Path) -> object:
 
     def has_ended() -> object:
         with suppress(Rejected):  # the hook is not registered yet
-            return client.hooks.wait(case.name, result, timeout=LONG)
+            return client.wait_handled(case.name, result, timeout=LONG)
 
     until_sync(has_ended)
     return client.group(f"hook.{case.name}").dead_letters(result - 1)

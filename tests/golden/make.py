@@ -212,7 +212,7 @@ async def make_groups(client: Client) -> None:
 async def make_switches(client: Client) -> None:
     """Trigger a handler, then pause and disable it."""
     triggered = await client.hooks.trigger("orders.tried", b"\xff", content_type="image/png")
-    await client.hooks.wait("trials", triggered["revision"])
+    await client.wait_handled("trials", triggered["revision"])
     await client.request("group.pause", ["hook.trials"])
     await client.hooks.disable("trials", reason="for now")
 

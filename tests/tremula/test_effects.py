@@ -121,13 +121,15 @@ def test_none_one_effect_and_lists_are_accepted() -> None:
     assert outcome_of([single]) == outcome_of(single) == Succeeded((single,))
 
 
-def test_transaction_accepts_effects_and_raw_rows() -> None:
-    """A transaction treats raw rows like effects, and an effect unpacks into name and arguments."""
+def test_transaction_accepts_only_effects() -> None:
+    """An effect unpacks into name and arguments, but such a sequence is no effect."""
     compares = [effects.compare("k", "exists", "=", False)]
-    transaction = effects.txn(compares, [effects.get("k"), ["delete", "l", None]])
+    transaction = effects.txn(compares, [effects.get("k"), effects.delete("l")])
     assert transaction.to_wire() == ["txn", [compares, [["get", "k"], ["delete", "l", None]], []]]
     name, arguments = effects.delete("l")
     assert (name, arguments) == ("delete", ["l", None])
+    with pytest.raises(TypeError, match="expected a list of effects"):
+        effects.txn(compares, [[name, *arguments]])
 
 
 def test_single_effect_is_equivalent_to_a_list_of_one() -> None:

@@ -102,7 +102,7 @@ async def finish_timers(client: TrioClient, record: Record) -> None:
 
 async def finish_hook(client: TrioClient, record: Record) -> None:
     sent = [call for call in record.acknowledged("publish") if call.args[0] == "orders.sent"]
-    await client.hooks.wait("shipping", max(call.result for call in sent), timeout=LONG)
+    await client.wait_handled("shipping", max(call.result for call in sent), timeout=LONG)
 
 
 async def finish_deliveries(client: TrioClient, record: Record) -> None:

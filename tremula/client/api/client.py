@@ -23,7 +23,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Unpack
 
-from tremula.client.api.admin.hooks import Handled, Hooks, RunningHooks
+from tremula.client.api.admin.hooks import Hooks, RunningHooks
 from tremula.client.api.admin.schedules import Schedules
 from tremula.client.api.admin.tokens import Tokens
 from tremula.client.api.admin.vetoes import Vetoes
@@ -328,12 +328,6 @@ class Client(
     def vetoes(self) -> Vetoes:
         """The veto rules of the cluster."""
         return Vetoes(self)
-
-    async def wait_handled(
-        self, handler: str, revision: int, **wait: Unpack[TimeoutOptions]
-    ) -> Handled:
-        """Wait until a handler has finished with an event, with any outcome. Raises Timeout."""
-        return await self.hooks.wait(handler, revision, **wait)
 
     def watch(
         self, key_prefix: str, start: Start = "latest", *, credits: int | None = None

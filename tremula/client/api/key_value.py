@@ -65,25 +65,19 @@ class KeyValue(Requesting):
         effect = effects.increment(key, amount, ttl=ttl, ttl_ms=ttl_ms, lease=lease)
         return int((await self.request(*effect, **wait))[1])
 
-    async def batch(
-        self, operations: Iterable[Effect | Sequence[Any]], **wait: Unpack[TimeoutOptions]
-    ) -> Written:
+    async def batch(self, operations: Iterable[Effect], **wait: Unpack[TimeoutOptions]) -> Written:
         """Apply effects atomically. A batch can contain any effect except `txn`."""
         return Written(*await self.request("batch", [effects.items(operations)], **wait))
 
     async def txn(
         self,
         compares: Iterable[Sequence[Any]],
-        then: Iterable[Effect | Sequence[Any]] = (),
-        otherwise: Iterable[Effect | Sequence[Any]] = (),
-        *,
-        thens: Iterable[Sequence[Any]] = (),
-        elses: Iterable[Sequence[Any]] = (),
+        then: Iterable[Effect] = (),
+        otherwise: Iterable[Effect] = (),
         **wait: Unpack[TimeoutOptions],
     ) -> Decided:
         """Atomically apply `then` if every `compare(...)` holds, and `otherwise` if not."""
-        # `thens` and `elses` are older names for the two branches.
-        name, args = effects.txn(compares, then or thens, otherwise or elses)
+        name, args = effects.txn(compares, then, otherwise)
         succeeded, results = await self.request(name, args, **wait)
         asked = args[1 if succeeded else 2]
         decoded = [_decode_txn_result(*each) for each in zip(asked, results, strict=True)]

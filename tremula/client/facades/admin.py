@@ -34,7 +34,6 @@ class HooksFacade(Facade[Hooks]):
     history = SharedMethod(Hooks.history)
     map = SharedMethod(Hooks.map)
     story = SharedMethod(Hooks.story)
-    wait = SharedMethod(Hooks.wait)
 
 
 class SchedulesFacade(Facade[Schedules]):

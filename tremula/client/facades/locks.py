@@ -38,7 +38,7 @@ class HeldLockFacade(ProcessBoundFacade[HeldLock]):
 
     wait_lost = SharedMethod(HeldLock.wait_lost)
     proclaim = SharedMethod(HeldLock.proclaim)
-    release = resign = SharedMethod(HeldLock.release)
+    release = SharedMethod(HeldLock.release)
     detach = SharedMethod(HeldLock.detach)
     name = SharedAttribute[str]()
     key = SharedAttribute[str]()

@@ -40,7 +40,16 @@ class Handled(NamedTuple):
 
 
 class RunningHooks(Requesting):
-    """The client's method that runs hooks in its own program."""
+    """The client's methods that run hooks in its own program, and wait for a handler."""
+
+    async def wait_handled(
+        self, handler: str, revision: int, **wait: Unpack[TimeoutOptions]
+    ) -> Handled:
+        """Wait until a handler has finished with an event, with any outcome. Raises Timeout."""
+        response = await wait_for(
+            self, "hooks.wait", [handler, revision], lambda found: found["state"] != PENDING, wait
+        )
+        return Handled(handler, revision, response["state"], response["because"])
 
     @asynccontextmanager
     async def hook_worker(
@@ -242,14 +251,3 @@ class Hooks:
         pass the result's `before`, until that is None. For older jobs, pass its `jobs_before`.
         """
         return dict(await self._requesting.request("hooks.story", [key, before, limit], **wait))
-
-    async def wait(self, name: str, revision: int, **wait: Unpack[TimeoutOptions]) -> Handled:
-        """Wait until a handler has finished with an event, with any outcome. Raises Timeout."""
-        response = await wait_for(
-            self._requesting,
-            "hooks.wait",
-            [name, revision],
-            lambda found: found["state"] != PENDING,
-            wait,
-        )
-        return Handled(name, revision, response["state"], response["because"])

@@ -148,8 +148,6 @@ class HeldLock:
         if self._error is not None:
             raise self._error
 
-    resign = release
-
     async def detach(self) -> None:
         """Stop renewing the lease, but keep the lock, for another process to take over."""
         self._is_detached = True
