@@ -14,11 +14,15 @@ from tremula.shadowing import find
 if TYPE_CHECKING:
     from tremula import effects, errors
     from tremula.client import ClientOptions, Entry, Event, TrioClient, TrioLease, open_trio_client
-    from tremula.client.api.jobs import JobHandle as TrioJobHandle
-    from tremula.client.api.jobs.handle import Job as TrioJob
-    from tremula.client.api.locks.held_lock import HeldLock as TrioHeldLock
-    from tremula.client.asyncio import AsyncioClient, AsyncioJob, AsyncioJobHandle
-    from tremula.client.asyncio import open_client as open_asyncio_client
+    from tremula.client.api.jobs import TrioJobHandle
+    from tremula.client.api.jobs.handle import TrioJob
+    from tremula.client.api.locks.held_lock import TrioHeldLock
+    from tremula.client.asyncio import (
+        AsyncioClient,
+        AsyncioJob,
+        AsyncioJobHandle,
+        open_asyncio_client,
+    )
     from tremula.client.blocking import BlockingClient as Client
     from tremula.client.blocking import BlockingJob as Job
     from tremula.client.blocking import BlockingJobHandle as JobHandle
@@ -234,7 +238,10 @@ __all__ = [
 _NAMES_BY_MODULE = {
     "tremula.errors": " ".join(__all__),  # unless listed below
     "tremula.client": "ClientOptions Entry Event TrioClient TrioLease open_trio_client",
-    "tremula.client.asyncio": "AsyncioClient AsyncioJob AsyncioJobHandle",
+    "tremula.client.api.jobs": "TrioJobHandle",
+    "tremula.client.api.jobs.handle": "TrioJob",
+    "tremula.client.api.locks.held_lock": "TrioHeldLock",
+    "tremula.client.asyncio": "AsyncioClient AsyncioJob AsyncioJobHandle open_asyncio_client",
     "tremula.client.facades.asyncio_coordination": "AsyncioHeldLock AsyncioLease",
     "tremula.client.blocking": "open_client",
     "tremula.records.indexes": "Index Record UniqueViolation",
@@ -273,13 +280,9 @@ _ALIASES = {
     "Job": "tremula.client.blocking:BlockingJob",
     "JobHandle": "tremula.client.blocking:BlockingJobHandle",
     "Lease": "tremula.client.blocking:BlockingLease",
-    "TrioHeldLock": "tremula.client.api.locks.held_lock:HeldLock",
-    "TrioJob": "tremula.client.api.jobs.handle:Job",
-    "TrioJobHandle": "tremula.client.api.jobs:JobHandle",
     "__version__": "tremula.version:VERSION",
     "effects": "tremula.effects:",
     "errors": "tremula.errors:",
-    "open_asyncio_client": "tremula.client.asyncio:open_client",
 }
 _HOMES = {
     name: f"{module}:{name}" for module, names in _NAMES_BY_MODULE.items() for name in names.split()

@@ -178,9 +178,7 @@ def _signature(name: str, node: FunctionNode, is_blocking: bool) -> str:
     elif isinstance(node, ast.AsyncFunctionDef) and not is_blocking:
         name = f"async {name}"
     if is_blocking:
-        result = result.replace("Async", "")
-    else:
-        result = result.replace("[Client]", "[TrioClient]")  # its public name
+        result = re.sub("Async|Trio", "", result)
     parameters = list(_parameters(_without_older(node)))
     line = f"{name}({', '.join(parameters)}){result}"
     if len(line) <= _LINE_LENGTH_MAX:

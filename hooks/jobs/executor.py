@@ -19,7 +19,7 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.jobs.attempts import JobAttempts
 from hooks.ports import ClusterPort
 from pubsub.group_state import job_tables as tables
-from tremula.client.api.jobs.handle import UNSETTLED_ERROR, Job
+from tremula.client.api.jobs.handle import UNSETTLED_ERROR, TrioJob
 from tremula.client.api.jobs.work.async_slots import AsyncLimit
 from tremula.client.api.jobs.work.attempt import LOST, ClaimedAttempt
 from tremula.client.api.jobs.work.worker import Work
@@ -132,11 +132,11 @@ class NodeExecutor:
 
     # --- Executor ---
 
-    def policy_of(self, job: Job) -> Policy:
+    def policy_of(self, job: TrioJob) -> Policy:
         """Set no limit in `Work`. The limiters enforce `concurrency`, also across reloads."""
         return _UNLIMITED
 
-    def needs_process(self, job: Job) -> bool:
+    def needs_process(self, job: TrioJob) -> bool:
         """The node's pool limits its processes itself."""
         return False
 

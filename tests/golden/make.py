@@ -48,7 +48,7 @@ from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.tremula.workflows.workers import fails, suspended
 from tremula import Effect, Run, workflow
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import ClientOptions, TrioClient, open_trio_client
 from tremula.effects import publish_later
 from tremula.errors import Rejected, Vetoed
 from tremula.runtime.calls.outcomes import DONE, Outcome, Succeeded
@@ -174,11 +174,11 @@ async def make(target: Path) -> None:
     (target / LOCK).unlink()
 
 
-def connect(cluster: RealCluster, token: str) -> AbstractAsyncContextManager[Client]:
-    return open_client([cluster.endpoint("a")], options=ClientOptions(token=token))
+def connect(cluster: RealCluster, token: str) -> AbstractAsyncContextManager[TrioClient]:
+    return open_trio_client([cluster.endpoint("a")], options=ClientOptions(token=token))
 
 
-async def make_former_token(cluster: RealCluster, client: Client) -> None:
+async def make_former_token(cluster: RealCluster, client: TrioClient) -> None:
     """Format 11: let a token send a precondition and leave a lease, then use its name again."""
     grants = ["leases.use", "groups.use:readers", "topics.read:jobs.*"]
     async with connect(cluster, (await client.tokens.create("reused", grants))["token"]) as scoped:
@@ -188,7 +188,7 @@ async def make_former_token(cluster: RealCluster, client: Client) -> None:
     await client.tokens.create("reused", ["observe"])
 
 
-async def make_groups(client: Client) -> None:
+async def make_groups(client: TrioClient) -> None:
     """Create groups of both modes, a dead letter, delayed events and a retention rule."""
     for number in range(3):
         await client.publish("jobs.new", b"%d" % number, key="job", message_id=f"job-{number}")
@@ -209,7 +209,7 @@ async def make_groups(client: Client) -> None:
     await client.request("group.fetch", ["workers", "m", 1, 1_000, 0])
 
 
-async def make_switches(client: Client) -> None:
+async def make_switches(client: TrioClient) -> None:
     """Trigger a handler, then pause and disable it."""
     triggered = await client.hooks.trigger("orders.tried", b"\xff", content_type="image/png")
     await client.wait_handled("trials", triggered["revision"])
@@ -217,7 +217,7 @@ async def make_switches(client: Client) -> None:
     await client.hooks.disable("trials", reason="for now")
 
 
-async def make_rename(cluster: RealCluster, client: Client) -> None:
+async def make_rename(cluster: RealCluster, client: TrioClient) -> None:
     """Format 13: rename a handler, and merge its partitions."""
     file = cluster.nodes["a"].file
     renamed = 'name = "sorted"\nrenamed_from = "sorting"\npartitions = 2'
@@ -230,7 +230,7 @@ async def make_rename(cluster: RealCluster, client: Client) -> None:
     await until(has_joined)
 
 
-async def make_losses(client: Client) -> None:
+async def make_losses(client: TrioClient) -> None:
     """Format 4: make a group lose events. This runs first, because older events are trimmed too."""
     options = {"protected": False}
     await client.request("group.define", ["careless", "trifles.*", 1, "earliest", 1, options])
@@ -244,7 +244,7 @@ async def make_losses(client: Client) -> None:
     await until(lost, "the group has lost events")
 
 
-async def make_time(client: Client) -> None:
+async def make_time(client: TrioClient) -> None:
     """Format 4: wait until the cluster's clock has been corrected."""
 
     async def is_right() -> bool:
@@ -255,7 +255,7 @@ async def make_time(client: Client) -> None:
     await until(is_right, "the cluster's clock is right")
 
 
-async def make_schedules(client: Client) -> None:
+async def make_schedules(client: TrioClient) -> None:
     """Format 6: add a schedule that is run manually and a paused one.
 
     A third is in the configuration file.
@@ -269,7 +269,7 @@ async def make_schedules(client: Client) -> None:
     await client.request("schedule.pause", ["paused"])
 
 
-async def make_jobs(client: Client) -> None:
+async def make_jobs(client: TrioClient) -> None:
     """Format 7: create jobs in every state, and move one."""
     options = [
         {"tags": ["first"]}, {"max_attempts": 1}, {"key": "k"}, {"key": "k"},
@@ -289,7 +289,7 @@ async def make_jobs(client: Client) -> None:
     assert await (await client.submit("mail", "send.6", {})).move("urgent")
 
 
-async def make_job_options(client: Client) -> None:
+async def make_job_options(client: TrioClient) -> None:
     """Format 12: create a queue with exponential backoff, and jobs with each timed option."""
     await client.queue("timed").define(backoff="2s", backoff_max="1h")
     for _ in range(2):
@@ -297,7 +297,7 @@ async def make_job_options(client: Client) -> None:
     await client.submit("timed", "index", debounce="300d", deadline_ms=DECADE_MS)
 
 
-async def make_job_definitions(client: Client) -> None:
+async def make_job_definitions(client: TrioClient) -> None:
     """Format 13: register functions and a schedule, and hold a job for its concurrency."""
     await client.queue("defined").define(lease="1h")
     await client.request("group.join", ["job.defined", "w", 3_600_000])
@@ -312,7 +312,7 @@ async def make_job_definitions(client: Client) -> None:
     await client.request("group.fetch", ["job.defined", "w", 5, 10_000, 0])
 
 
-async def make_job_versions(client: Client) -> None:
+async def make_job_versions(client: TrioClient) -> None:
     """Format 13: store a large result, and hold a debounced job behind its running version."""
     large = await client.submit("versions", "report")
     await client.request("group.join", ["job.versions", "w", 3_600_000])
@@ -325,7 +325,7 @@ async def make_job_versions(client: Client) -> None:
         await client.request("group.fetch", fetch)
 
 
-async def make_worker_hook(client: Client) -> None:
+async def make_worker_hook(client: TrioClient) -> None:
     """Format 13: deploy a hook from a worker, which then leaves."""
 
     async def succeed(*attempt: object) -> Outcome:
@@ -338,7 +338,7 @@ async def make_worker_hook(client: Client) -> None:
         worker.drain()
 
 
-async def make_key_failures(client: Client) -> None:
+async def make_key_failures(client: TrioClient) -> None:
     """Format 13: wait until two hooks have failed for a key, and let a job lose a conflict."""
 
     async def have_failed() -> bool:
@@ -355,7 +355,7 @@ async def make_key_failures(client: Client) -> None:
             await job.complete(effects=[check, Effect("delete", ("key/17",))])
 
 
-async def make_chain(client: Client) -> None:
+async def make_chain(client: TrioClient) -> None:
     """Format 14: continue a chain as a handler would, beyond the default limit."""
     first = newest = await client.publish("steps.next", b"")
     for hops in range(1, 19):
@@ -364,7 +364,7 @@ async def make_chain(client: Client) -> None:
     await client.request("txn", [[["key/17", "value", "=", b"first"]], [], []])
 
 
-async def make_lost_worker(cluster: RealCluster, client: Client) -> None:
+async def make_lost_worker(cluster: RealCluster, client: TrioClient) -> None:
     """Format 14: lose a worker during an event."""
 
     async def vanish(*attempt: object) -> Outcome:
@@ -382,7 +382,7 @@ async def make_lost_worker(cluster: RealCluster, client: Client) -> None:
     await until(has_left)
 
 
-async def make_calls(client: Client) -> None:
+async def make_calls(client: TrioClient) -> None:
     """Format 14: call a group, which reads a range and sets a timer. Leave another call waiting."""
 
     async def hold(*attempt: object) -> Outcome:
@@ -399,13 +399,13 @@ async def make_calls(client: Client) -> None:
     await client.request("hook.call", ["seats.hold", "2", b"", None, None, "seats", 86_400_000])
 
 
-async def make_older_job(client: Client) -> None:
+async def make_older_job(client: TrioClient) -> None:
     """Format 14: submit a job as a node does for a client of release 0.5."""
     options = {"no_defaults": True}
     await client.request("job.submit", ["older", "send", b"{}", None, None, options])
 
 
-async def make_run(client: Client) -> None:
+async def make_run(client: TrioClient) -> None:
     """Format 11: suspend a run that has a step, a child run, a wait and a buffered signal."""
 
     @workflow("flows")
@@ -430,7 +430,7 @@ async def make_run(client: Client) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def make_calling_run(client: Client) -> None:
+async def make_calling_run(client: TrioClient) -> None:
     """Format 15: suspend a run whose call waits for a hook."""
 
     @workflow("flows")
@@ -443,7 +443,7 @@ async def make_calling_run(client: Client) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def make_undone_run(client: Client) -> None:
+async def make_undone_run(client: TrioClient) -> None:
     """Format 16: let a run swallow one exception, and die of another after its cleanup."""
 
     @workflow("flows", retry_after_cleanup=False, renamed_from="unfinished")
@@ -465,7 +465,7 @@ async def make_undone_run(client: Client) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def make_suspicion(client: Client) -> None:
+async def make_suspicion(client: TrioClient) -> None:
     """Format 16: let a worker with `overlap` fall silent, and report that another has ended."""
     job = await client.submit("overlapping", "render")
     for member in ("silent", "ended", "idle"):
@@ -477,7 +477,7 @@ async def make_suspicion(client: Client) -> None:
         await trio.sleep(0.1)
 
 
-async def make_retention(client: Client) -> None:
+async def make_retention(client: TrioClient) -> None:
     """Format 16: let a followed job outlast its queue's `keep`, which charges it to the budget."""
     await client.request("job.set_budget", [2**20])
     function = {"name": "archive", "options": {"keep_ms": 86_400_000}}
@@ -487,14 +487,14 @@ async def make_retention(client: Client) -> None:
     await job.cancel()
 
 
-async def make_requests(client: Client) -> None:
+async def make_requests(client: TrioClient) -> None:
     """Create one request without a reply, and one whose reply has not been fetched."""
     await client.emit("prices.get", b"apples", reply_within="7d")
     answered = await client.emit("prices.get", b"pears", reply_within="7d")
     await client.respond(answered, b"1.20")
 
 
-async def make_failure(client: Client) -> None:
+async def make_failure(client: TrioClient) -> None:
     """Format 9: make a webhook fail because its receiver is unreachable."""
     await client.publish("bills.sent", b"{}")
 
@@ -504,7 +504,7 @@ async def make_failure(client: Client) -> None:
     await until(has_failed, "the webhook has failed repeatedly")
 
 
-async def make_webhook(client: Client) -> None:
+async def make_webhook(client: TrioClient) -> None:
     """Format 9: create a webhook and rotate its secret, and wait for another's delivery record."""
     await client.webhooks.create("https://shop.example/hook", "parcels.>", name="shop")
     await client.webhooks.rotate("ep_shop", overlap="30d")
@@ -515,7 +515,7 @@ async def make_webhook(client: Client) -> None:
     await until(is_remembered, "the attempt is recorded")
 
 
-async def make_etcd(client: Client) -> None:
+async def make_etcd(client: TrioClient) -> None:
     """Format 10: replace two keys in one etcd transaction, and create a webhook with an owner."""
     for value in (b"first", b"second"):
         puts = [["put", key, value, 0, False] for key in (b"etcd/a", b"etcd/b")]
@@ -523,7 +523,7 @@ async def make_etcd(client: Client) -> None:
     await client.webhooks.create("https://acme.example/hook", "acme.>", name="main", owner="acme")
 
 
-async def make_retries(client: Client) -> None:
+async def make_retries(client: TrioClient) -> None:
     """Format 11: store the result of an idempotency key, and the message of a rejection."""
     await client.request("idempotent", ["once", b"", "txn", [[], [["get", "key/05"]]]])
     try:
@@ -533,7 +533,7 @@ async def make_retries(client: Client) -> None:
     raise AssertionError("the revision is not stale")
 
 
-async def make_leases(client: Client) -> None:
+async def make_leases(client: TrioClient) -> None:
     """Format 10: attach a key to a lease, and queue two contenders for a lock."""
     await client.request("lease.grant", [DECADE_MS, 0xA])
     await client.put("with/lease", b"alive", lease=0xA)
@@ -541,7 +541,7 @@ async def make_leases(client: Client) -> None:
         await client.request("lock.acquire", [key, b"", DECADE_MS])
 
 
-async def make_vetoes(client: Client) -> None:
+async def make_vetoes(client: TrioClient) -> None:
     """Format 9: create a veto rule that has refused a write, and a disabled one."""
     rule = {"name": "totals", "keys": "paid/", "require": "json.total > 0", "reason": "no total"}
     await client.request("veto.set", [rule])
@@ -554,14 +554,14 @@ async def make_vetoes(client: Client) -> None:
     raise AssertionError("the rule is not active")
 
 
-async def make_access(client: Client) -> str:
+async def make_access(client: TrioClient) -> str:
     """Format 8: create a role and a token for the operator."""
     await client.tokens.set_role("deploys", ["keys.write:app/"])
     created = await client.tokens.create("operator", roles=["admin"], expires="never")
     return str(created["token"])
 
 
-async def make_tokens(client: Client) -> None:
+async def make_tokens(client: TrioClient) -> None:
     """Format 8: create tokens in every state, and a certificate with its own grants."""
     await client.tokens.set_certificate_role("reader")  # format 10
     await client.tokens.create_ticket("orders.>", key="42")  # format 10, and 16 for the key

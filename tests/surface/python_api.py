@@ -16,7 +16,7 @@ from entries import Surface
 
 MODULES = (
     "tremula", "tremula.effects", "tremula.errors", "tremula.testing", "tremula.outbox",
-    "cluster.client", "cluster.errors", "hooks.effects",
+    "tremula.client",
 )  # fmt: skip
 OUTBOX_WRITERS = (
     "publish", "publish_later", "submit", "put", "delete", "txn", "start_workflow",

@@ -81,8 +81,8 @@ def test_files_of_the_user_may_have_the_names_of_our_packages(tmp_path: Path) ->
         tmp_path,
         "from tremula import open_client, put\n"
         "from hooks import MINE\n"
-        "import hooks.orders, hooks.effects\n"
-        "print(MINE, hooks.orders.put is hooks.effects.put)",
+        "import hooks.orders, hooks.limits\n"
+        "print(MINE, hooks.orders.put is put and bool(hooks.limits.DEFAULT_LIMITS))",
     )
     assert (result.stdout, result.stderr) == ("5 True\n", "")
 

@@ -1,7 +1,6 @@
 """The trio client, on which the blocking and the asyncio client are built.
 
-Applications import from `tremula`. Unlike there, `open_client`, `Client` and `Lease` are the trio
-forms here; prefer their names `open_trio_client`, `TrioClient` and `TrioLease`.
+Applications import from `tremula`.
 
 Each part imports only those below it:
 
@@ -12,30 +11,23 @@ Each part imports only those below it:
     connection/               endpoints, sessions, retries, and the drivers that do their I/O
 """
 
-import sys
-from typing import TYPE_CHECKING
-
 from tremula.client.api.admin.hooks import Handled, Hooks
 from tremula.client.api.admin.schedules import Schedules
 from tremula.client.api.admin.tokens import Tokens
 from tremula.client.api.admin.vetoes import Vetoes
 from tremula.client.api.admin.webhooks import Webhooks
-from tremula.client.api.client import Client, open_client, open_trio_client
+from tremula.client.api.client import TrioClient, open_trio_client
 from tremula.client.api.events.event_store import EventFilter
 from tremula.client.api.events.subscription import Start, Subscription
 from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.groups.delivery import Delivery
 from tremula.client.api.groups.group import Group
-from tremula.client.api.leases.lease import Lease
+from tremula.client.api.leases.lease import TrioLease
 from tremula.client.api.leases.requests import Leases
 from tremula.client.api.requesting import JobForms, Requesting
 from tremula.client.api.results import DelayedEvent, Entry, Event, EventPage, Page
 from tremula.client.connection.connector import Endpoint
 from tremula.client.connection.options import ClientOptions
-from tremula.client.former_paths import FormerPaths, load_submodule
-
-TrioClient = Client
-TrioLease = Lease
 
 
 def _load_job_forms() -> JobForms:
@@ -45,12 +37,8 @@ def _load_job_forms() -> JobForms:
 
 
 Requesting._load_job_forms = staticmethod(_load_job_forms)
-sys.meta_path.insert(0, FormerPaths())
-if not TYPE_CHECKING:
-    __getattr__ = load_submodule  # hidden from type checkers, which would accept any name
 
 __all__ = [
-    "Client",
     "ClientOptions",
     "Consumer",
     "DelayedEvent",
@@ -63,7 +51,6 @@ __all__ = [
     "Group",
     "Handled",
     "Hooks",
-    "Lease",
     "Leases",
     "Page",
     "Schedules",
@@ -74,6 +61,5 @@ __all__ = [
     "TrioLease",
     "Vetoes",
     "Webhooks",
-    "open_client",
     "open_trio_client",
 ]

@@ -8,7 +8,7 @@
 
 `client = open_asyncio_client(...)` stays open until `await client.aclose()`.
 
-The methods are those of `tremula.client.Client`, with the same arguments, results and errors. The
+The methods are those of `TrioClient`, with the same arguments, results and errors. The
 client makes requests on the caller's event loop (drivers/asyncio.py). Cancelling a coroutine stops
 the wait, but does not undo a request that was sent.
 """
@@ -23,12 +23,12 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
 
-from tremula.client.api.client import Client
+from tremula.client.api.client import TrioClient
 from tremula.client.api.events.request_reply import AsyncCallTypes
 from tremula.client.api.groups.consumer import Consumer
-from tremula.client.api.jobs import Input, JobHandle, Result_co, T
+from tremula.client.api.jobs import Input, Result_co, T, TrioJobHandle
 from tremula.client.api.jobs.consumer import Jobs
-from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.handle import TrioJob
 from tremula.client.api.jobs.options import Functions, HookSource, HookWorking, Working
 from tremula.client.api.jobs.stop_signals import SIGNAL_POLL_S
 from tremula.client.api.records.collection import Collection
@@ -183,7 +183,7 @@ class AsyncioTokens(TokensFacade, AsyncioForm):
 
 
 class AsyncioJob(JobFacade, AsyncioForm):
-    """A job leased to this worker; see `tremula.client.api.jobs.handle.Job`."""
+    """A job leased to this worker; see `TrioJob`."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -194,7 +194,7 @@ class AsyncioJob(JobFacade, AsyncioForm):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
-        return await asyncio.wrap_future(self._begin(Job.__aexit__, kind, error, traceback))
+        return await asyncio.wrap_future(self._begin(TrioJob.__aexit__, kind, error, traceback))
 
 
 class AsyncioJobs(JobsFacade[AsyncioJob]):
@@ -225,7 +225,7 @@ class AsyncioJobs(JobsFacade[AsyncioJob]):
 
 
 class AsyncioJobHandle(JobHandleFacade, AsyncioForm, Generic[Result_co]):
-    """A job that was submitted; see `tremula.client.api.jobs.JobHandle`."""
+    """A job that was submitted; see `TrioJobHandle`."""
 
     if TYPE_CHECKING:
 
@@ -237,7 +237,7 @@ class AsyncioQueue(QueueFacade, AsyncioForm):
 
 
 def _submit_method(
-    method: Callable[Concatenate[Client, P], Awaitable[JobHandle]],
+    method: Callable[Concatenate[TrioClient, P], Awaitable[TrioJobHandle]],
 ) -> Callable[Concatenate[AsyncioClient, P], Coroutine[Any, Any, AsyncioJobHandle]]:
     """Wrap a method that returns a job handle."""
     submit = async_method(method)
@@ -351,10 +351,10 @@ class AsyncioClient(
         async def find_run(self, *args: Any, **kwargs: Any) -> Any: ...
 
     else:
-        get = async_method(Client.get)
-        submit = _submit_method(Client.submit)
-        start_workflow = _submit_method(Client.start_workflow)
-        find_run = _submit_method(Client.find_run)
+        get = async_method(TrioClient.get)
+        submit = _submit_method(TrioClient.submit)
+        start_workflow = _submit_method(TrioClient.start_workflow)
+        find_run = _submit_method(TrioClient.find_run)
 
     def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> AsyncioLease:
         """Return a lease that is granted, renewed and revoked by `async with`."""
@@ -374,7 +374,7 @@ class AsyncioClient(
         functions: Functions,
         **how: Unpack[Working],
     ) -> None:
-        """Run functions for the jobs of a queue; see `tremula.client.Client.work`.
+        """Run functions for the jobs of a queue; see `TrioClient.work`.
 
         Async functions run in this event loop, and others in threads.
         """
@@ -398,7 +398,7 @@ class AsyncioClient(
     async def hook_worker(
         self, *hooks: HookSource, **how: Unpack[HookWorking]
     ) -> AsyncIterator[None]:
-        """Run hooks during an `async with` block; see `tremula.client.Client.hook_worker`."""
+        """Run hooks during an `async with` block; see `TrioClient.hook_worker`."""
         from tremula.client.api.hook_worker.worker import ProgramHookWorker
 
         portal, client = self._resolve()
@@ -413,8 +413,8 @@ class AsyncioClient(
     async def submit_many(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
     ) -> list[AsyncioJobHandle]:
-        """Submit many jobs; see `tremula.client.Client.submit_many`."""
-        submitted = await async_method(Client.submit_many)(self, jobs, **wait)
+        """Submit many jobs; see `TrioClient.submit_many`."""
+        submitted = await async_method(TrioClient.submit_many)(self, jobs, **wait)
         return [self._submitted(each) for each in submitted]
 
     def _any_link(self) -> Link | None:
@@ -457,4 +457,4 @@ class AsyncioClient(
         await asyncio.sleep(0)  # the driver closes its connection in a callback
 
 
-open_client = AsyncioClient.open
+open_asyncio_client = AsyncioClient.open

@@ -8,7 +8,7 @@
 
 `client = open_client(...)` stays open until `client.close()`.
 
-The methods are those of `tremula.client.Client`, with the same arguments, results and errors. The
+The methods are those of `TrioClient`, with the same arguments, results and errors. The
 client is thread-safe, and makes requests in the calling thread (drivers/blocking.py). Use a
 consumer as a context manager: on exit its acks are committed, and unacknowledged events go to other
 members immediately.
@@ -24,12 +24,12 @@ from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
 
-from tremula.client.api.client import Client
+from tremula.client.api.client import TrioClient
 from tremula.client.api.events.request_reply import BlockingCallTypes
 from tremula.client.api.groups.consumer import Consumer
-from tremula.client.api.jobs import Input, JobHandle, Result_co, T
+from tremula.client.api.jobs import Input, Result_co, T, TrioJobHandle
 from tremula.client.api.jobs.options import Functions, HookSource, HookWorking, Working
-from tremula.client.api.leases.lease import Lease
+from tremula.client.api.leases.lease import TrioLease
 from tremula.client.api.leases.requests import LeaseOrId
 from tremula.client.api.requesting import TimeoutOptions
 from tremula.client.api.results import Entry, Event
@@ -61,7 +61,7 @@ from tremula.lazy_imports import trio
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs never need them
-    from tremula.client.api.jobs.handle import Job
+    from tremula.client.api.jobs.handle import TrioJob
     from tremula.client.facades.deferred import BlockingCollection as BlockingCollection
     from tremula.client.facades.deferred import BlockingJob as BlockingJob
     from tremula.client.facades.deferred import BlockingJobs as BlockingJobs
@@ -163,18 +163,18 @@ class BlockingVetoes(VetoesFacade, BlockingForm):
 
 
 class BlockingLease(LeaseFacade, BlockingForm):
-    """A lease that is renewed during `with`; see `tremula.client.api.leases.lease.Lease`."""
+    """A lease that is renewed during `with`; see `TrioLease`."""
 
     def __enter__(self) -> Self:
         entering, is_new = None, self._target._term is None
         try:
-            entering = self._begin(Lease.__aenter__)
+            entering = self._begin(TrioLease.__aenter__)
             wait_for_result(entering)
         except BaseException:
             if entering is not None:
                 entering.cancel()
             if is_new:
-                self._begin(Lease._abandon)  # it may have been granted just now
+                self._begin(TrioLease._abandon)  # it may have been granted just now
             raise
         return self
 
@@ -206,7 +206,7 @@ class BlockingTokens(TokensFacade, BlockingForm):
 
 
 class BlockingJobHandle(JobHandleFacade, BlockingForm, Generic[Result_co]):
-    """A job that was submitted; see `tremula.client.api.jobs.JobHandle`."""
+    """A job that was submitted; see `TrioJobHandle`."""
 
     if TYPE_CHECKING:
 
@@ -218,7 +218,7 @@ class BlockingQueue(QueueFacade, BlockingForm):
 
 
 def _submit_method(
-    method: Callable[Concatenate[Client, P], Awaitable[JobHandle]],
+    method: Callable[Concatenate[TrioClient, P], Awaitable[TrioJobHandle]],
 ) -> Callable[Concatenate[BlockingClient, P], BlockingJobHandle]:
     """Wrap a method that returns a job handle."""
     submit = blocking(method)
@@ -334,10 +334,10 @@ class BlockingClient(
         def find_run(self, *args: Any, **kwargs: Any) -> Any: ...
 
     else:
-        get = blocking(Client.get)
-        submit = _submit_method(Client.submit)
-        start_workflow = _submit_method(Client.start_workflow)
-        find_run = _submit_method(Client.find_run)
+        get = blocking(TrioClient.get)
+        submit = _submit_method(TrioClient.submit)
+        start_workflow = _submit_method(TrioClient.start_workflow)
+        find_run = _submit_method(TrioClient.find_run)
 
     def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> BlockingLease:
         """Return a lease that is granted, renewed and revoked by `with`."""
@@ -361,7 +361,7 @@ class BlockingClient(
         functions: Functions,
         **how: Unpack[Working],
     ) -> None:
-        """Run functions for the jobs of a queue; see `tremula.client.Client.work`.
+        """Run functions for the jobs of a queue; see `TrioClient.work`.
 
         Async functions run under asyncio or trio, whichever their code uses, and others in threads.
         """
@@ -372,7 +372,7 @@ class BlockingClient(
         portal, client = self._resolve()
         stop = trio.Event()
 
-        def for_asyncio(job: Job) -> object:
+        def for_asyncio(job: TrioJob) -> object:
             from tremula.client.asyncio import AsyncioJob  # slow to import
 
             return AsyncioJob(self._lifetime, portal, job)
@@ -384,7 +384,7 @@ class BlockingClient(
 
     @contextmanager
     def hook_worker(self, *hooks: HookSource, **how: Unpack[HookWorking]) -> Iterator[None]:
-        """Run hooks during a `with` block; see `tremula.client.Client.hook_worker`."""
+        """Run hooks during a `with` block; see `TrioClient.hook_worker`."""
         portal, client = self._resolve()  # first, because it explains a failure under gevent
         from tremula.client.api.hook_worker.worker import ProgramHookWorker
 
@@ -399,8 +399,8 @@ class BlockingClient(
     def submit_many(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
     ) -> list[BlockingJobHandle]:
-        """Submit many jobs; see `tremula.client.Client.submit_many`."""
-        submitted = blocking(Client.submit_many)(self, jobs, **wait)
+        """Submit many jobs; see `TrioClient.submit_many`."""
+        submitted = blocking(TrioClient.submit_many)(self, jobs, **wait)
         return [self._submitted(each) for each in submitted]
 
     def __exit__(

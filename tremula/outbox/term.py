@@ -25,7 +25,7 @@ from typing import Any, Final
 import msgpack
 
 from tremula import errors
-from tremula.client.api.client import Client
+from tremula.client.api.client import TrioClient
 from tremula.client.blocking import BlockingClient
 from tremula.client.facades.locks import BlockingHeldLock
 from tremula.limits.keys import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_ROWS_MAX, OUTBOX_ROW_BYTES_MAX
@@ -164,7 +164,7 @@ class RelayTerm:
         listed = [row[:2] for row in (*self.locked, *batch)]
         receipt = ["put", self._receipts[0], msgpack.packb(listed)]
         items = [*[operation for _, _, operation in batch], receipt]
-        return self._client._begin(Client.request, "txn", [[self._held.fence], items, []])
+        return self._client._begin(TrioClient.request, "txn", [[self._held.fence], items, []])
 
     def _isolate(self, batch: Batch, error: errors.DefiniteError) -> list[Batch]:
         """Return the parts of a refused batch, last first, or decide about its only row."""

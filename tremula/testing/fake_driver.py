@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 import msgpack
 
 from tremula import protocol
-from tremula.client.api.client import Client
+from tremula.client.api.client import TrioClient
 from tremula.client.blocking import BlockingClient
 from tremula.client.connection.connector import Connector
 from tremula.client.connection.dispatcher import Dispatcher
@@ -53,9 +53,9 @@ class _DirectDriver:
 class _DirectLifetime(Lifetime):
     def __init__(self, state: FakeState) -> None:
         super().__init__(_refuse_portal)
-        self._client = Client(_DirectDriver(state), Random())
+        self._client = TrioClient(_DirectDriver(state), Random())
 
-    def direct(self, kind: object) -> Client:
+    def direct(self, kind: object) -> TrioClient:
         return self._client
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.handle import TrioJob
 from tremula.client.api.jobs.work.async_slots import SharedConcurrency, async_concurrency
 from tremula.client.api.jobs.work.attempt import LOST, TIMEOUT, ClaimedAttempt
 from tremula.events.ancestry import ancestors_of
@@ -123,11 +123,11 @@ class ProcessExecutor:
         self._settings = settings
         self._calls: dict[ClaimedAttempt, SupervisedCall] = {}
 
-    def policy_of(self, job: Job) -> Policy | None:
+    def policy_of(self, job: TrioJob) -> Policy | None:
         route = self._route_of(job)
         return None if route is None else route.policy
 
-    def needs_process(self, job: Job) -> bool:
+    def needs_process(self, job: TrioJob) -> bool:
         route = self._route_of(job)
         if route is None or not route.is_async:  # a reload has just changed it
             return True
@@ -149,7 +149,7 @@ class ProcessExecutor:
             cleanup_s = {TIMEOUT: self._settings.grace_s, LOST: 0.0}
             self._pool.stop(call, cleanup_s.get(attempt.stop_reason or "", CLEANUP_S))
 
-    def _route_of(self, job: Job) -> Route | None:
+    def _route_of(self, job: TrioJob) -> Route | None:
         assert self._pool.template is not None, "the code is loaded first"
         routes = self._pool.template.routes.get(job.queue)
         return None if routes is None else routes.find(job.name)

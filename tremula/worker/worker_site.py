@@ -11,7 +11,7 @@ from typing import Any
 
 import trio
 
-from tremula.client.api.client import Client, make_client
+from tremula.client.api.client import TrioClient, make_client
 from tremula.client.api.jobs.handle import start_attempt_span
 from tremula.client.api.jobs.work.starters import start_runs, starters_of
 from tremula.client.job_forms import WorkerClients
@@ -108,7 +108,7 @@ class _WorkerSite(Site):
         for clients in self._clients.values():
             clients.close()
 
-    def _open_trio_client(self, queue: str | None) -> Client:
+    def _open_trio_client(self, queue: str | None) -> TrioClient:
         endpoints, tls, options = self._program.connection_of(queue)
         nursery = TRIO.nursery
         return make_client(nursery, endpoints, network=TcpDialer(nursery), tls=tls, options=options)

@@ -7,7 +7,7 @@ import typer
 from cluster.cli.console.output import Output
 from cluster.cli.framework.own_grants import OBSERVE, has_grant
 from hooks.routing import is_published
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.events.catalogue import CATALOGUE, pattern_problem
 from tremula.events.topics import Pattern, did_you_mean, is_reserved
 
@@ -25,7 +25,7 @@ def check_pattern(text: str) -> Pattern:
     return Pattern(text)
 
 
-async def warn_if_unmatched(out: Output, client: Client, pattern: Pattern) -> None:
+async def warn_if_unmatched(out: Output, client: TrioClient, pattern: Pattern) -> None:
     """Warn if no topic matches the pattern yet, and suggest a similar one."""
     if out.as_json or any(pattern.matches(topic) for topic in CATALOGUE):
         return
@@ -44,7 +44,7 @@ async def warn_if_unmatched(out: Output, client: Client, pattern: Pattern) -> No
     out.note(f'no events have been published yet to a topic that matches "{pattern.text}"{hint}')
 
 
-async def warn_if_unpublished(out: Output, client: Client, pattern: Pattern) -> None:
+async def warn_if_unpublished(out: Output, client: TrioClient, pattern: Pattern) -> None:
     """Warn if `publish_topics` hides all matching events from subscribers."""
     topics = [topic for topic in CATALOGUE if pattern.matches(topic)]
     if out.as_json or not topics or not is_reserved(pattern.text):

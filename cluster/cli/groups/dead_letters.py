@@ -27,7 +27,7 @@ from cluster.core.access.group_permissions import need_for_name
 from cluster.core.machine.access.grants import Need
 from hooks.configuration.definition import GROUP_PREFIX, handler_of
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.results import event_from_wire
 from tremula.errors import Forbidden, Rejected
 from tremula.events.event import Event, PublishedData
@@ -291,7 +291,7 @@ async def _export(
     cli.out.note(f"{number} dead letters")
 
 
-async def _iter_dead_letters(client: Client, group: str) -> AsyncGenerator[dict[str, Any]]:
+async def _iter_dead_letters(client: TrioClient, group: str) -> AsyncGenerator[dict[str, Any]]:
     """Yield all dead letters of a group, page by page."""
     after = 0
     while page := await client.group(group).dead_letters(after):
@@ -301,7 +301,7 @@ async def _iter_dead_letters(client: Client, group: str) -> AsyncGenerator[dict[
 
 
 async def _get_dead_letter(
-    client: Client, group: str, revision: int
+    client: TrioClient, group: str, revision: int
 ) -> tuple[dict[str, Any], Event | None]:
     """Return a dead letter's fields, and its event unless retention removed it."""
     letter = dict(await client.request("dlq.show", [group, revision]))
@@ -315,7 +315,7 @@ def _check_selection(revisions: list[int] | None, every: bool, error: str | None
 
 
 async def _select_revisions(
-    client: Client,
+    client: TrioClient,
     group: str,
     revisions: list[int] | None,
     error: str | None,
@@ -333,7 +333,7 @@ async def _select_revisions(
         ]
 
 
-async def _resolve_group(client: Client, name: str) -> str:
+async def _resolve_group(client: TrioClient, name: str) -> str:
     """Return the consumer group that a name stands for, among those that the caller may read.
 
     Queues, handlers and webhooks have groups with a prefix. This tries the name as a group, then as

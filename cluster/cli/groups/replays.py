@@ -11,7 +11,7 @@ from cluster.cli.console.output import cells_of
 from cluster.cli.console.times import parse_time
 from cluster.cli.framework.session import Cli, Wide
 from cluster.core.system.terminal import count_of
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.events.event_store import EventFilter
 from tremula.errors import Forbidden, HistoryChanged
 from tremula.events.topics import validate_pattern
@@ -103,7 +103,7 @@ async def _cancel(
     cli.out.print_result(sentence, {"id": replay_id, "cancelled": was_running})
 
 
-async def wait_for_replay(cli: Cli, client: Client, replay_id: int) -> dict[str, Any]:
+async def wait_for_replay(cli: Cli, client: TrioClient, replay_id: int) -> dict[str, Any]:
     reported = 0
     began = trio.current_time()
     while True:
@@ -122,7 +122,7 @@ async def wait_for_replay(cli: Cli, client: Client, replay_id: int) -> dict[str,
 
 async def check_retained(
     cli: Cli,
-    client: Client,
+    client: TrioClient,
     group: str,
     start: str,
     position: tuple[int, int | None],
@@ -160,7 +160,7 @@ async def check_retained(
     raise Failure(f"the whole range is gone: {gone}")
 
 
-async def revision_at(client: Client, text: str, option: str, *, before: bool = False) -> int:
+async def revision_at(client: TrioClient, text: str, option: str, *, before: bool = False) -> int:
     """Resolve a log position to a revision.
 
     A time resolves to the first event from then on, or with `before` to the last event up to then.

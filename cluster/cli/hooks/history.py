@@ -37,7 +37,7 @@ from cluster.cli.hooks.attempts import (
 from cluster.core.system.terminal import count_of
 from hooks.configuration.discovery import read_handlers_file
 from hooks.routing import RoutingVerdict
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.topics import did_you_mean
 
@@ -251,7 +251,7 @@ async def _replay(
     )
 
 
-async def _range(client: Client, text: str) -> tuple[int, int | None]:
+async def _range(client: TrioClient, text: str) -> tuple[int, int | None]:
     """Resolve FROM..TO to revisions. The end is None for the newest event."""
     first, dots, last = text.partition("..")
     if not dots:

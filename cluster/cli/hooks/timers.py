@@ -13,7 +13,7 @@ from cluster.cli.framework.names import HandlerName
 from cluster.cli.framework.paging import MaxResults
 from cluster.cli.framework.session import Cli
 from cluster.core.system.terminal import count_of
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.results import Timer
 from tremula.errors import TremulaError
 from tremula.events.calls import STUCK_TIMER_STATES
@@ -81,7 +81,7 @@ async def _cancel(
 
 
 async def _pages(
-    client: Client, handler: str, key: str | None, topic: str | None, stuck: bool
+    client: TrioClient, handler: str, key: str | None, topic: str | None, stuck: bool
 ) -> AsyncGenerator[list[Timer]]:
     """Yield the selected timers of each page."""
     after = None
@@ -96,7 +96,7 @@ async def _pages(
         after = page[-1].id
 
 
-async def _cancel_page(client: Client, timers: list[Timer]) -> int:
+async def _cancel_page(client: TrioClient, timers: list[Timer]) -> int:
     """Cancel timers, and return how many of them still existed."""
     remaining = iter(timers)
     existed: list[bool] = []

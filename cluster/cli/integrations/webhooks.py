@@ -22,7 +22,7 @@ from cluster.cli.framework.session import Cli, Reason, Wide
 from cluster.cli.framework.start_position import ResumeAt, parse_start
 from cluster.cli.hooks.pauses import note_pause
 from hooks.configuration.stored_webhook_settings import content_keys
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.admin.webhook_changes import TABLES
 from tremula.errors import TremulaError
 from tremula.values.encoding import NotText, decode_secret
@@ -312,7 +312,7 @@ async def _recover(
         )
 
 
-async def _note_if_held(cli: Cli, client: Client, webhook: str) -> None:
+async def _note_if_held(cli: Cli, client: TrioClient, webhook: str) -> None:
     """Say why the events of a committed command are not sent yet, if anything holds them."""
     with suppress(TremulaError):  # a webhook from a file has no details
         found = await client.webhooks.info(webhook)

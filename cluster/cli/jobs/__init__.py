@@ -29,8 +29,8 @@ from cluster.cli.jobs.leftovers import Children, Leftovers
 from cluster.cli.jobs.option_flags import Command, with_job_options
 from cluster.core.machine.access.grants import Need
 from cluster.core.system.terminal import count_of
-from tremula.client import Client
-from tremula.client.api.jobs import Filters, JobHandle
+from tremula.client import TrioClient
+from tremula.client.api.jobs import Filters, TrioJobHandle
 from tremula.client.connection.call import is_permanent
 from tremula.errors import JobFailed, Rejected, Timeout, TremulaError
 from tremula.jobs.states import NAMES, PRIORITIES
@@ -141,7 +141,7 @@ def format_options(options: Mapping[str, Any]) -> dict[str, object]:
     return with_durations(shown)
 
 
-async def _warn_of_similar_queue(cli: Cli, client: Client, queue: str) -> None:
+async def _warn_of_similar_queue(cli: Cli, client: TrioClient, queue: str) -> None:
     """Warn if the job would create a queue whose name resembles an existing one."""
     try:
         await client.queue(queue).info()
@@ -250,7 +250,7 @@ async def _follow(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
 
 
 async def _wait_for_result(
-    cli: Cli, context: typer.Context, job: JobHandle, *, was_submitted: bool = False
+    cli: Cli, context: typer.Context, job: TrioJobHandle, *, was_submitted: bool = False
 ) -> object:
     """Wait for a job's result. Without an explicit timeout, keep waiting even through outages."""
     source = context.get_parameter_source("timeout_s")
@@ -293,7 +293,13 @@ async def _cancel(
 
 
 async def cancel_jobs(
-    cli: Cli, client: Client, queue: str, ids: list[int], grace_ms: int | None, *, children: bool
+    cli: Cli,
+    client: TrioClient,
+    queue: str,
+    ids: list[int],
+    grace_ms: int | None,
+    *,
+    children: bool,
 ) -> None:
     """Cancel jobs, and print the result with what it leaves."""
     leftovers = Leftovers(client, queue)
@@ -331,7 +337,7 @@ async def _retry(
         )
 
 
-async def _has_superseded(client: Client, queue: str) -> bool:
+async def _has_superseded(client: TrioClient, queue: str) -> bool:
     """Check whether the first page of a queue's dead letters has a superseded key change."""
     with suppress(TremulaError):  # the retry is committed, so this must not fail it
         letters = await client.group(QUEUE_PREFIX + queue).dead_letters()
@@ -375,7 +381,7 @@ async def _move(
 
 
 async def _select_jobs(
-    cli: Cli, client: Client, queue: str, ids: list[int] | None, chosen: Selection, verb: str
+    cli: Cli, client: TrioClient, queue: str, ids: list[int] | None, chosen: Selection, verb: str
 ) -> list[int]:
     """Return the given IDs, or those of the matching jobs after the user confirms their number."""
     if [bool(ids), bool(chosen.filters), chosen.every].count(True) != 1:

@@ -2,13 +2,13 @@
 
 import json
 
-from tremula.client.api.jobs import JobHandle
+from tremula.client.api.jobs import TrioJobHandle
 from tremula.events import publisher
 from tremula.events.event import Event
 from tremula.values import exact_json
 
 
-class ExactJobHandle(JobHandle):
+class ExactJobHandle(TrioJobHandle):
     """A handle whose results keep the notation in which they were stored."""
 
     def _value(self, result: object) -> object:

@@ -4,11 +4,11 @@ import json
 
 from cluster.cli.console.outcome import Failure
 from cluster.cli.console.output import Output
-from tremula.client.api.jobs import COMPLETED, JobHandle
+from tremula.client.api.jobs import COMPLETED, TrioJobHandle
 from tremula.jobs.updates import Transcript, Update
 
 
-async def follow_job(out: Output, job: JobHandle) -> None:
+async def follow_job(out: Output, job: TrioJobHandle) -> None:
     """Print updates as they come. A pipe cannot take text back, so it gets its text at the end."""
     transcript, screen = Transcript(), _Screen(out)
     async for update in job.follow():

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from cluster.cli.console.output import Output
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Overloaded, Timeout
 from tremula.jobs.previews import TIMEOUT_MS, explain_cancel, explain_retry
 from tremula.limits.events import JOBS_CHANGED_MAX
@@ -33,7 +33,7 @@ _REASONS: Final = {
 class Leftovers:
     """The state of the jobs of one command, read just before it changes them."""
 
-    def __init__(self, client: Client, queue: str) -> None:
+    def __init__(self, client: TrioClient, queue: str) -> None:
         self._client = client
         self._queue = queue
         self._states: dict[str, list[int]] = {}

@@ -19,7 +19,7 @@ from cluster.cli.framework.session import Cli
 from cluster.cli.processes.kept_command import KeptCommand, find_program
 from cluster.features.tracing.export import exporting
 from hooks.jobs import commands
-from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.handle import TrioJob
 from tremula.client.api.jobs.options import Functions
 from tremula.client.api.jobs.work.attempt import MARGIN_S, ClaimedAttempt
 from tremula.errors import Rejected
@@ -104,7 +104,7 @@ async def _run(cli: Cli, command: list[str], context: JobContext) -> object:
 class _RunningCommand:
     """A running command and its output."""
 
-    def __init__(self, command: KeptCommand, job: Job) -> None:
+    def __init__(self, command: KeptCommand, job: TrioJob) -> None:
         self.result = bytearray()
         self.printed_bytes = 0
         self._log_tail = ""

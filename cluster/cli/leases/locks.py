@@ -20,9 +20,9 @@ from cluster.cli.framework.session import Cli
 from cluster.cli.framework.stop_signals import until_signal
 from cluster.cli.processes.foreground import ForegroundCommand, Signalled, dying_from_signals
 from cluster.cli.processes.kept_command import find_program
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.locks import Contender, Lock
-from tremula.client.api.locks.held_lock import HeldLock
+from tremula.client.api.locks.held_lock import TrioHeldLock
 from tremula.errors import LockLost, TremulaError
 from tremula.limits.keys import LOCK_DELAY_MS
 from tremula.values.lease_ids import format_lease_id
@@ -68,7 +68,7 @@ async def _lock(
     the lock is lost, the command is terminated and the exit status is 3.
     """
 
-    def make_lock(client: Client) -> Lock:
+    def make_lock(client: TrioClient) -> Lock:
         make = client.lock if limit is None else partial(client.semaphore, limit=limit)
         return make(
             name, value=_value(value), ttl_ms=ttl_ms, timeout_ms=0 if is_try else timeout_ms
@@ -96,7 +96,7 @@ async def _elect(
     if observe and (command or is_try or (value, ttl_ms, timeout_ms) != (None, None, None)):
         raise typer.BadParameter("--observe takes only the name of the election")
 
-    def campaign(client: Client) -> Lock:
+    def campaign(client: TrioClient) -> Lock:
         wait_ms = 0 if is_try else timeout_ms
         return client.election(name).campaign(_value(value), ttl_ms=ttl_ms, timeout_ms=wait_ms)
 
@@ -137,7 +137,9 @@ async def _locks(
     cli.out.show([_fields(each) for each in contenders], table)
 
 
-async def _hold(cli: Cli, make: Callable[[Client], Lock], command: list[str] | None) -> NoReturn:
+async def _hold(
+    cli: Cli, make: Callable[[TrioClient], Lock], command: list[str] | None
+) -> NoReturn:
     """Hold a lock, and then end this process as its command ended, or with the received signal."""
     if command:
         find_program(command[0])
@@ -148,10 +150,10 @@ async def _hold(cli: Cli, make: Callable[[Client], Lock], command: list[str] | N
 
 
 async def _acquire_and_hold(
-    cli: Cli, client: Client, lock: Lock, command: list[str] | None
+    cli: Cli, client: TrioClient, lock: Lock, command: list[str] | None
 ) -> typer.Exit:
     """Acquire a lock, and hold it while the command runs or until a signal arrives."""
-    acquired: list[HeldLock] = []
+    acquired: list[TrioHeldLock] = []
 
     async def acquire() -> None:
         acquired.append(await lock.acquire())
@@ -177,7 +179,7 @@ async def _acquire_and_hold(
     return ending
 
 
-async def _wait_for_predecessor(client: Client, held: HeldLock) -> None:
+async def _wait_for_predecessor(client: TrioClient, held: TrioHeldLock) -> None:
     """Give the command of a holder whose lock was revoked the time to end."""
     try:
         delay_ms = await client.request("lock.delay", [held.key])
@@ -186,7 +188,7 @@ async def _wait_for_predecessor(client: Client, held: HeldLock) -> None:
     await trio.sleep(delay_ms / 1000)
 
 
-async def _run(cli: Cli, held: HeldLock, arguments: list[str]) -> typer.Exit:
+async def _run(cli: Cli, held: TrioHeldLock, arguments: list[str]) -> typer.Exit:
     """Run a command until it exits or the lock is lost. None of its descendants is left."""
     variables = {
         "TREMULA_LOCK_NAME": held.name,
@@ -211,7 +213,7 @@ async def _run(cli: Cli, held: HeldLock, arguments: list[str]) -> typer.Exit:
     return await command.exit()
 
 
-async def _release(cli: Cli, held: HeldLock) -> None:
+async def _release(cli: Cli, held: TrioHeldLock) -> None:
     try:
         await held.release()
     except LockLost as error:

@@ -12,7 +12,7 @@ import trio
 
 from cluster.cli.console.outcome import Exit, Failure, failure_of
 from cluster.cli.console.output import Output
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.event import MembershipData
 
@@ -33,7 +33,7 @@ class _Wait(NamedTuple):
 class Joining:
     """One run of either command. `steps` lists the requests that succeeded."""
 
-    client: Client
+    client: TrioClient
     out: Output
     name: str
     address: str | None

@@ -24,7 +24,7 @@ from hooks.schedules.cron_syntax import step_warning
 from hooks.schedules.firing import LATEST, MISSED
 from hooks.schedules.timing import Timing, dst_remark, from_stored, parse
 from tremula import effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import Rejected, TremulaError
 from tremula.events.topics import did_you_mean
 from tremula.jobs.options import JobOptions, split_target
@@ -130,7 +130,7 @@ async def _add(
         cli.out.note(warning, style="yellow")
 
 
-async def _definition(client: Client, name: str) -> object:
+async def _definition(client: TrioClient, name: str) -> object:
     """Return the stored definition of a schedule, or None if it does not exist."""
     try:
         return (await client.schedules.info(name))["definition"]

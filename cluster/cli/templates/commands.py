@@ -39,7 +39,7 @@ from hooks.handlers.file_updater import (
 from hooks.limits import DEFAULT_LIMITS, TEMPLATE_BYTES_MAX
 from hooks.templates import sandbox
 from hooks.templates.store import RenderError, Store
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.errors import TremulaError, Unauthorized
 from tremula.file_watch import FileWatch
 
@@ -212,7 +212,7 @@ class _Watcher:
             self._out.print_result(f"{path}: {text}", fields)
 
 
-async def _send_heartbeats(client: Client, interval_s: float) -> None:
+async def _send_heartbeats(client: TrioClient, interval_s: float) -> None:
     """Make the client notice a paused node. It ignores silence while it only has watches."""
     while True:
         await trio.sleep(interval_s)

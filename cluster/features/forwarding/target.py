@@ -11,7 +11,7 @@ from typing import Any
 
 from cluster.features.forwarding import plan
 from cluster.features.forwarding.plan import ForwardedEvent, ForwardPosition, TargetTransaction
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.results import Decided
 from tremula.effects import Effect, compare, put, txn
 from tremula.errors import LimitExceeded, TremulaError
@@ -22,7 +22,7 @@ from tremula.runtime.api.exceptions import TryAgain
 class TargetCluster:
     """The target cluster, and one handler's position in it."""
 
-    def __init__(self, client: Client, name: str, position: ForwardPosition, log: Log) -> None:
+    def __init__(self, client: TrioClient, name: str, position: ForwardPosition, log: Log) -> None:
         self.client = client
         self.position = position
         self._name = name

@@ -12,7 +12,7 @@ from cluster.core.api.validation import check_names, without_null
 from cluster.gateway import schemas
 from cluster.gateway.protocol.bodies import bytes_of, dumps_field
 from cluster.gateway.schemas.parameters import LeaseId
-from tremula.client.effects import lease_id
+from tremula.client.api.effects import lease_id
 from tremula.errors import Malformed
 from tremula.events.topics import did_you_mean
 from tremula.protocol import INTEGER_MAX, LINEARIZABLE

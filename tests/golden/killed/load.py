@@ -27,11 +27,11 @@ FORMAT = int(sys.argv[1])
 if FORMAT >= 11:
     import flows
 
-    from tremula.client.client import open_client
+    from tremula.client import open_trio_client
     from tremula.errors import Rejected
 else:
-    from cluster.client import open_client
-    from cluster.errors import Rejected
+    from tremula.client import open_trio_client
+    from tremula.errors import Rejected
 
 HOST = "127.0.0.1"
 DECADE_MS = 10 * 365 * 86_400_000
@@ -308,7 +308,7 @@ async def find_leader(nodes: list[Node]) -> Node:
     """The maker cannot, because today's client refuses old nodes."""
     while True:
         for node in nodes:
-            async with open_client([(HOST, node.port)]) as client:
+            async with open_trio_client([(HOST, node.port)]) as client:
                 if (await client.status())["role"] == "leader":
                     return node
 
@@ -316,7 +316,7 @@ async def find_leader(nodes: list[Node]) -> Node:
 async def main(folder: Path, nodes: list[Node]) -> None:
     leader = await find_leader(nodes)
     follower, first_killed = (node for node in nodes if node != leader)
-    async with open_client([(HOST, leader.port)]) as client, trio.open_nursery() as nursery:
+    async with open_trio_client([(HOST, leader.port)]) as client, trio.open_nursery() as nursery:
         load = Recorder(client)
         if FORMAT >= 11:
             await load.send("queue.define", flows.QUEUE, {})

@@ -21,7 +21,7 @@ LIMITS = HookLimits(
     host_grace_ms=100, checkpoint_ms=20, floor_checkpoint_ms=50, assignments_poll_ms=10
 )
 MODULE = """
-from hooks.registry import hook
+from tremula import hook
 from hooks import effects
 
 @hook("orders.*", start="earliest", {more})

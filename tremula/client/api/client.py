@@ -36,13 +36,11 @@ from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.groups.group import Group
 from tremula.client.api.jobs import Queueing
 from tremula.client.api.key_value import KeyValue
-from tremula.client.api.leases.lease import Lease
+from tremula.client.api.leases.lease import TrioLease
 from tremula.client.api.leases.requests import Leases, ttl_of
 from tremula.client.api.locks import Locking
 from tremula.client.api.requesting import TimeoutOptions, in_ms, join_pages, with_veto_override
-from tremula.client.api.results import Entry as Entry  # 0.1 defined it and `Page` here
 from tremula.client.api.results import LogPage, Member, event_from_wire
-from tremula.client.api.results import Page as Page
 from tremula.client.connection.call import Done
 from tremula.client.connection.connector import Connector, Endpoint, Endpoints
 from tremula.client.connection.drivers import Driver
@@ -71,7 +69,7 @@ if TYPE_CHECKING:  # most programs never need them
     from tremula.records.tuples import Key, Subspace
 
 
-class Client(
+class TrioClient(
     AsyncCallTypes,
     Calling,
     KeyValue,
@@ -94,20 +92,20 @@ class Client(
             self.renewer = Renewer(self)
         self.consumers: dict[Consumer, None] = {}
         self.hook_workers = {}
-        self.open_leases: dict[Lease, None] = {}
+        self.open_leases: dict[TrioLease, None] = {}
         self._trace: list[Any] | None = None  # default trace metadata
         self._cause = causes.from_environment()  # unless a hook runs in the calling task
         self._override: str | None = None  # the reason for bypassing veto rules
         self._key: tuple[str, bytes] | None = None  # an idempotency key and its context
 
-    def with_meta(self, **meta: Unpack[Meta]) -> Client:
+    def with_meta(self, **meta: Unpack[Meta]) -> TrioClient:
         """Return a view of this client that adds default trace metadata to its requests."""
         client = copy(self)
         client._trace = with_defaults(trace_of(**meta), self._trace)
         client._key = None
         return client
 
-    def breaking_glass(self, reason: str) -> Client:
+    def breaking_glass(self, reason: str) -> TrioClient:
         """Return a view of this client whose writes bypass veto rules (docs/guides/veto.md).
 
         This requires a separate grant. The caller and the reason are logged.
@@ -116,19 +114,19 @@ class Client(
         client._override = reason
         return client
 
-    def _after(self, barrier: Barrier) -> Client:
+    def _after(self, barrier: Barrier) -> TrioClient:
         """Return a view of this client for a hook that must see uncommitted effects."""
         client = self.with_meta()
         client._barrier = barrier
         return client
 
-    def _caused_by(self, cause: causes.Cause | None) -> Client:
+    def _caused_by(self, cause: causes.Cause | None) -> TrioClient:
         """Return a view of this client whose writes have a cause in any task or thread."""
         client = self.with_meta()
         client._cause = cause
         return client
 
-    def _with_key(self, key: str, context: bytes) -> Client:
+    def _with_key(self, key: str, context: bytes) -> TrioClient:
         """Return a view of this client for one request with an idempotency key."""
         client = self.with_meta()
         client._key = key, context
@@ -288,9 +286,9 @@ class Client(
         request = partial(self.request, **wait)
         return await join_pages(request, "group.list", after, limit, search=search)
 
-    def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> Lease:
+    def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> TrioLease:
         """Return a lease that is granted, renewed and revoked by `async with`; see `Lease`."""
-        return Lease(self, ttl_of(ttl, ttl_ms))
+        return TrioLease(self, ttl_of(ttl, ttl_ms))
 
     @property
     def erasures(self) -> Erasures:
@@ -345,7 +343,7 @@ def make_client(
     tls: ssl.SSLContext | None = None,
     options: ClientOptions | None = None,
     random: Random | None = None,
-) -> Client:
+) -> TrioClient:
     """Create a client that lives as long as `nursery`. Its session is left to expire."""
     from tremula.client.connection.drivers.trio import TrioDriver
 
@@ -356,7 +354,7 @@ def make_client(
         host = re.sub(r"[^\w.-]", "_", socket.gethostname())[:128]
         driver.dispatcher.member_suffix = f"@{host}"
     nursery.start_soon(driver.run)
-    return Client(driver, random, nursery)
+    return TrioClient(driver, random, nursery)
 
 
 @asynccontextmanager
@@ -367,7 +365,7 @@ async def open_trio_client(
     options: ClientOptions | None = None,
     network: Dialer | None = None,
     random: Random | None = None,
-) -> AsyncIterator[Client]:
+) -> AsyncIterator[TrioClient]:
     """Open a trio client for the duration of an `async with` block.
 
     It connects in the background to the first endpoint that responds. Requests wait for the
@@ -416,10 +414,7 @@ async def open_trio_client(
         raise problem
 
 
-open_client = open_trio_client  # its name until 0.4
-
-
-def record_exit_error(client: Client, error: BaseException) -> None:
+def record_exit_error(client: TrioClient, error: BaseException) -> None:
     """Record the error that ended the program's block, as the failure reason for jobs in flight."""
     for consumer in client.consumers:
         consumer.ended_by = error

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tremula.client.api.groups.consumer import CLOSE_TIMEOUT_S, Consumer
-from tremula.client.api.leases.lease import Lease
+from tremula.client.api.leases.lease import TrioLease
 from tremula.lazy_imports import trio
 
 
@@ -17,7 +17,7 @@ async def shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
             await trio.sleep_forever()
 
 
-async def close_all(remaining: Sequence[Consumer | Lease]) -> None:
+async def close_all(remaining: Sequence[Consumer | TrioLease]) -> None:
     """Close consumers or leases, so that others need not wait for them to expire."""
     if remaining:
         with trio.CancelScope(deadline=trio.current_time() + CLOSE_TIMEOUT_S, shield=True):

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class KeyValue(Requesting):
-    """The key-value requests of `Client`."""
+    """The key-value requests of `TrioClient`."""
 
     async def put(
         self,

@@ -1,6 +1,6 @@
 """The interface that the parts of a client share, and helpers for their requests.
 
-`Client` is assembled from mixins for jobs, locks, publishing and so on. Each derives from
+`TrioClient` is assembled from mixins for jobs, locks, publishing and so on. Each derives from
 `Requesting`, which declares `request` and the state that they have in common.
 """
 

@@ -9,9 +9,9 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Self
 
-from tremula.client.api.leases.lease import Lease
+from tremula.client.api.leases.lease import TrioLease
 from tremula.client.api.leases.requests import LeaseOrId
-from tremula.client.api.locks.held_lock import HeldLock
+from tremula.client.api.locks.held_lock import TrioHeldLock
 from tremula.client.facades.admin import (
     LeasesFacade,
 )
@@ -22,13 +22,13 @@ from tremula.errors import LockTimeout
 
 
 class AsyncioLease(LeaseFacade, AsyncioForm):
-    """A lease that is renewed during `async with`; see `tremula.client.api.leases.lease.Lease`."""
+    """A lease that is renewed during `async with`; see `TrioLease`."""
 
     async def __aenter__(self) -> Self:
         try:
-            await asyncio.wrap_future(self._begin(Lease.__aenter__))
+            await asyncio.wrap_future(self._begin(TrioLease.__aenter__))
         except asyncio.CancelledError:
-            self._begin(Lease.aclose)  # it may have been granted just now
+            self._begin(TrioLease.aclose)  # it may have been granted just now
             raise
         return self
 
@@ -99,7 +99,7 @@ class AsyncioLock(LockFacade[AsyncioHeldLock]):
 
     async def _acquire(self, held: AsyncioHeldLock) -> AsyncioHeldLock:
         try:
-            await asyncio.wrap_future(held._begin(HeldLock.acquire))
+            await asyncio.wrap_future(held._begin(TrioHeldLock.acquire))
         except BaseException:
             await asyncio.shield(asyncio.wrap_future(held._start_release(is_failed=True)))
             raise

@@ -19,14 +19,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
 
-from tremula.client.api.client import Client
+from tremula.client.api.client import TrioClient
 from tremula.client.api.events.publishing import Meta, trace_of
 from tremula.client.api.events.subscription import Start, Subscription
 from tremula.client.api.groups.consumer import Consumer, Consuming
 from tremula.client.api.groups.delivery import Delivery, Effect
 from tremula.client.api.groups.group import Group
-from tremula.client.api.jobs import JobHandle, Queue
-from tremula.client.api.leases.lease import Lease
+from tremula.client.api.jobs import Queue, TrioJobHandle
+from tremula.client.api.leases.lease import TrioLease
 from tremula.client.api.results import Event
 from tremula.client.connection.connector import Endpoints
 from tremula.client.connection.drivers import CallerDriver
@@ -59,7 +59,7 @@ S_co = TypeVar("S_co", covariant=True)
 class Facade(Proxy[S_co]):
     """A proxy for a handle that any of the client's connections can serve."""
 
-    def __init__(self, lifetime: Lifetime, find: Callable[[Client], S_co]) -> None:
+    def __init__(self, lifetime: Lifetime, find: Callable[[TrioClient], S_co]) -> None:
         """`find` returns the object from the client of the current process."""
         self._lifetime = lifetime
         self._find = find
@@ -83,7 +83,7 @@ class ClientPart(property, Generic[F]):
         self.facade = facade
 
     def __set_name__(self, owner: type, name: str) -> None:
-        def get(proxy: Facade[Client]) -> F:
+        def get(proxy: Facade[TrioClient]) -> F:
             return self.facade(proxy._lifetime, lambda client: getattr(proxy._find(client), name))
 
         get.__doc__ = self.facade.__doc__
@@ -134,7 +134,7 @@ class DeliveryFacade(ProcessBoundFacade[Delivery]):
 class SubscriptionFacade:
     """A subscription whose events are read from another thread."""
 
-    def __init__(self, lifetime: Lifetime, make: Callable[[Client], Subscription]) -> None:
+    def __init__(self, lifetime: Lifetime, make: Callable[[TrioClient], Subscription]) -> None:
         self._lifetime = lifetime
         self._portal = lifetime.portal
         self._created: list[Subscription] = []
@@ -227,31 +227,32 @@ class GroupFacade(Facade[Group], Generic[C]):
         return self._consumer(self._lifetime, portal, consumer, auto_ack)
 
 
-class JobHandleFacade(Facade[JobHandle]):
-    """A job that was submitted; see `tremula.client.api.jobs.JobHandle`."""
+class JobHandleFacade(Facade[TrioJobHandle]):
+    """A job that was submitted; see `TrioJobHandle`."""
 
-    info = SharedMethod(JobHandle.info)
-    wait = SharedMethod(JobHandle.wait)
-    cancel = SharedMethod(JobHandle.cancel)
-    retry = SharedMethod(JobHandle.retry)
-    change = SharedMethod(JobHandle.change)
-    move = SharedMethod(JobHandle.move)
-    signal = SharedMethod(JobHandle.signal)
-    status = SharedMethod(JobHandle.status)
-    follow = SharedStream(JobHandle.follow)
-    create_ticket = SharedMethod(JobHandle.create_ticket)
-    timeline = SharedMethod(JobHandle.timeline)
+    info = SharedMethod(TrioJobHandle.info)
+    wait = SharedMethod(TrioJobHandle.wait)
+    cancel = SharedMethod(TrioJobHandle.cancel)
+    retry = SharedMethod(TrioJobHandle.retry)
+    change = SharedMethod(TrioJobHandle.change)
+    move = SharedMethod(TrioJobHandle.move)
+    signal = SharedMethod(TrioJobHandle.signal)
+    status = SharedMethod(TrioJobHandle.status)
+    follow = SharedStream(TrioJobHandle.follow)
+    create_ticket = SharedMethod(TrioJobHandle.create_ticket)
+    timeline = SharedMethod(TrioJobHandle.timeline)
 
     def __init__(
         self,
         lifetime: Lifetime,
-        find: Callable[[Client], Client],
+        find: Callable[[TrioClient], TrioClient],
         queue: str,
         identity: int,
         result_type: Any = Any,
     ) -> None:
         super().__init__(
-            lifetime, lambda client: JobHandle(find(client), queue, identity, False, result_type)
+            lifetime,
+            lambda client: TrioJobHandle(find(client), queue, identity, False, result_type),
         )
         self.queue = queue
         self.id = identity
@@ -281,10 +282,10 @@ class QueueFacade(Facade[Queue]):
     name = SharedAttribute[str]()
 
 
-class LeaseFacade(ProcessBoundFacade[Lease]):
-    """A lease that the client's thread renews; see `tremula.client.api.leases.lease.Lease`."""
+class LeaseFacade(ProcessBoundFacade[TrioLease]):
+    """A lease that the client's thread renews; see `TrioLease`."""
 
-    wait_lost = SharedMethod(Lease.wait_lost)
+    wait_lost = SharedMethod(TrioLease.wait_lost)
     id = SharedAttribute[int]()
     ttl = SharedAttribute[str]()
     ttl_ms = SharedAttribute[int]()
@@ -304,7 +305,7 @@ class LeaseFacade(ProcessBoundFacade[Lease]):
     def _exit(self, error: BaseException | None) -> Future[None]:
         """Start to leave the block. A forked child leaves the lease to its parent."""
         if self._portal.is_open:
-            return self._begin(Lease.__aexit__, None, error, None)
+            return self._begin(TrioLease.__aexit__, None, error, None)
         finished: Future[None] = Future()
         finished.set_result(None)
         return finished
@@ -317,7 +318,7 @@ Q = TypeVar("Q", bound=QueueFacade)
 W = TypeVar("W", bound=ProcessBoundFacade[Any])
 
 
-class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
+class ClientFacade(Facade[TrioClient], Generic[G, U, A, Q, W]):
     """A cluster client. Every method may raise a `TremulaError`."""
 
     _group: type[G]
@@ -326,42 +327,42 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     _queue: type[Q]
     _jobs: Callable[[], type[W]]  # so that it can be imported late
 
-    request = SharedMethod(Client.request)
-    _request_all = SharedMethod(Client._request_all)
-    put = SharedMethod(Client.put)
-    delete = SharedMethod(Client.delete)
-    increment = SharedMethod(Client.increment)
-    batch = SharedMethod(Client.batch)
-    txn = SharedMethod(Client.txn)
-    range = SharedMethod(Client.range)
-    every_key = SharedIterator(Client.every_key)
-    count = SharedMethod(Client.count)
-    publish = SharedMethod(Client.publish)
-    publish_batch = SharedMethod(Client.publish_batch)
-    publish_all = SharedMethod(Client.publish_all)
-    publish_later = SharedMethod(Client.publish_later)
+    request = SharedMethod(TrioClient.request)
+    _request_all = SharedMethod(TrioClient._request_all)
+    put = SharedMethod(TrioClient.put)
+    delete = SharedMethod(TrioClient.delete)
+    increment = SharedMethod(TrioClient.increment)
+    batch = SharedMethod(TrioClient.batch)
+    txn = SharedMethod(TrioClient.txn)
+    range = SharedMethod(TrioClient.range)
+    every_key = SharedIterator(TrioClient.every_key)
+    count = SharedMethod(TrioClient.count)
+    publish = SharedMethod(TrioClient.publish)
+    publish_batch = SharedMethod(TrioClient.publish_batch)
+    publish_all = SharedMethod(TrioClient.publish_all)
+    publish_later = SharedMethod(TrioClient.publish_later)
     if not TYPE_CHECKING:  # `AsyncCallTypes` and `BlockingCallTypes` have its overloads
-        call = SharedMethod(Client.call)
-    timers = SharedMethod(Client.timers)
-    emit = SharedMethod(Client.emit)
-    emit_and_wait = SharedMethod(Client.emit_and_wait)
-    reply = SharedMethod(Client.reply)
-    respond = SharedMethod(Client.respond)
-    cancel_delayed = SharedMethod(Client.cancel_delayed)
-    delayed_events = SharedMethod(Client.delayed_events)
-    topics = SharedMethod(Client.topics)
-    read_events = SharedMethod(Client.read_events)
-    event = SharedMethod(Client.event)
-    query_events = SharedMethod(Client.query_events)
-    every_event = SharedIterator(Client.every_event)
-    trace_events = SharedMethod(Client.trace_events)
-    status = SharedMethod(Client.status)
-    members = SharedMethod(Client.members)
-    groups = SharedMethod(Client.groups)
-    wait_handled = SharedMethod(Client.wait_handled)
-    queues = SharedMethod(Client.queues)
-    locks = SharedMethod(Client.locks)
-    contenders = SharedMethod(Client.contenders)
+        call = SharedMethod(TrioClient.call)
+    timers = SharedMethod(TrioClient.timers)
+    emit = SharedMethod(TrioClient.emit)
+    emit_and_wait = SharedMethod(TrioClient.emit_and_wait)
+    reply = SharedMethod(TrioClient.reply)
+    respond = SharedMethod(TrioClient.respond)
+    cancel_delayed = SharedMethod(TrioClient.cancel_delayed)
+    delayed_events = SharedMethod(TrioClient.delayed_events)
+    topics = SharedMethod(TrioClient.topics)
+    read_events = SharedMethod(TrioClient.read_events)
+    event = SharedMethod(TrioClient.event)
+    query_events = SharedMethod(TrioClient.query_events)
+    every_event = SharedIterator(TrioClient.every_event)
+    trace_events = SharedMethod(TrioClient.trace_events)
+    status = SharedMethod(TrioClient.status)
+    members = SharedMethod(TrioClient.members)
+    groups = SharedMethod(TrioClient.groups)
+    wait_handled = SharedMethod(TrioClient.wait_handled)
+    queues = SharedMethod(TrioClient.queues)
+    locks = SharedMethod(TrioClient.locks)
+    contenders = SharedMethod(TrioClient.contenders)
 
     @property
     def node(self) -> str | None:
@@ -405,7 +406,7 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
         return type(self)(self._lifetime, lambda client: self._find(client).with_meta(**meta))
 
     def breaking_glass(self, reason: str) -> Self:
-        """Return a view of this client whose writes bypass veto rules; see `Client`."""
+        """Return a view of this client whose writes bypass veto rules; see `TrioClient`."""
         return type(self)(self._lifetime, lambda client: self._find(client).breaking_glass(reason))
 
     def _after(self, barrier: Barrier) -> Self:
@@ -427,12 +428,12 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
         return self._queue(self._lifetime, lambda client: self._find(client).queue(name))
 
     def jobs(self, queue: str, worker: str | None = None, *, concurrency: int = 1) -> W:
-        """Iterate over the jobs of a queue; see `tremula.client.Client.jobs`."""
+        """Iterate over the jobs of a queue; see `TrioClient.jobs`."""
         portal, client = self._resolve()
         found = client.jobs(queue, worker, concurrency=concurrency)
         return self._jobs()(self._lifetime, portal, found)
 
-    def _submitted(self, handle: JobHandle) -> A:
+    def _submitted(self, handle: TrioJobHandle) -> A:
         found = self._handle(
             self._lifetime, self._find, handle.queue, handle.id, handle.result_type
         )

@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Generic, Self, TypeVar
 
 from tremula.client.api.jobs.consumer import Jobs
-from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.handle import TrioJob
 from tremula.client.api.records.collection import Collection
 from tremula.client.facades.base import Facade, ProcessBoundFacade
 from tremula.client.facades.jobs import BlockingJob as BlockingJob
@@ -56,7 +56,7 @@ class JobsFacade(ProcessBoundFacade[Jobs], Generic[J]):
     worker = SharedAttribute[str]()
     """The member name in the queue's group."""
 
-    def _wrap(self, job: Job) -> J:
+    def _wrap(self, job: TrioJob) -> J:
         return self._job(self._lifetime, self._portal, job)
 
 

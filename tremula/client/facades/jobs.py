@@ -1,4 +1,4 @@
-"""A proxy for a leased `Job`, for code outside the trio thread that holds the job.
+"""A proxy for a leased `TrioJob`, for code outside the trio thread that holds the job.
 
 `SharedMethod` and `SharedAttribute` forward to that object; see proxy.py. `portal` is anything that
 can run a coroutine in that thread.
@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from tremula.client.api.groups.delivery import Delivery
-from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.handle import TrioJob
 from tremula.client.facades.proxy import (
     BlockingForm,
     PortalCalls,
@@ -20,15 +20,15 @@ from tremula.client.facades.proxy import (
 from tremula.runtime.api.context import Log
 
 
-class JobFacade(Proxy[Job]):
-    """A job leased to this worker; see `tremula.client.api.jobs.handle.Job`."""
+class JobFacade(Proxy[TrioJob]):
+    """A job leased to this worker; see `TrioJob`."""
 
-    complete = SharedMethod(Job.complete)
-    fail = SharedMethod(Job.fail)
-    snooze = SharedMethod(Job.snooze)
-    give_up = SharedMethod(Job.give_up)
-    progress = SharedMethod(Job.progress)
-    request = SharedMethod(Job.request)
+    complete = SharedMethod(TrioJob.complete)
+    fail = SharedMethod(TrioJob.fail)
+    snooze = SharedMethod(TrioJob.snooze)
+    give_up = SharedMethod(TrioJob.give_up)
+    progress = SharedMethod(TrioJob.progress)
+    request = SharedMethod(TrioJob.request)
     id = SharedAttribute[int]()
     """The job ID, for `client.job(queue, id)`."""
     queue = SharedAttribute[str]()
@@ -58,12 +58,12 @@ class JobFacade(Proxy[Job]):
     cancelled = SharedAttribute[bool]()
     """Whether to stop: the job was cancelled, or another worker may have it by now."""
 
-    def __init__(self, lifetime: object, portal: PortalCalls, target: Job) -> None:
+    def __init__(self, lifetime: object, portal: PortalCalls, target: TrioJob) -> None:
         self._lifetime = lifetime  # keeps the client open
         self._portal = portal
         self._target = target
 
-    def _resolve(self) -> tuple[PortalCalls, Job]:
+    def _resolve(self) -> tuple[PortalCalls, TrioJob]:
         return self._portal, self._target
 
     def __repr__(self) -> str:
@@ -75,7 +75,7 @@ class JobFacade(Proxy[Job]):
 
 
 class BlockingJob(JobFacade, BlockingForm):
-    """A job leased to this worker; see `tremula.client.api.jobs.handle.Job`."""
+    """A job leased to this worker; see `TrioJob`."""
 
     def __enter__(self) -> Self:
         return self
@@ -86,4 +86,4 @@ class BlockingJob(JobFacade, BlockingForm):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
-        return wait_for_result(self._begin(Job.__aexit__, kind, error, traceback))
+        return wait_for_result(self._begin(TrioJob.__aexit__, kind, error, traceback))

@@ -18,7 +18,7 @@ from importlib import import_module
 from random import Random
 from typing import NoReturn
 
-from tremula.client.api.client import Client
+from tremula.client.api.client import TrioClient
 from tremula.client.connection import forks
 from tremula.client.connection.connector import Affinity
 from tremula.client.connection.drivers import CallerDriver
@@ -39,7 +39,7 @@ class _Connections:
     def __init__(self) -> None:
         self.portal: Portal | None = None
         self.drivers: list[CallerDriver] = []
-        self.clients: dict[type[CallerDriver], Client] = {}
+        self.clients: dict[type[CallerDriver], TrioClient] = {}
         self.affinity = Affinity()
         self.lock = threading.RLock()  # a signal handler may use the client too
         self.is_closed = False
@@ -76,7 +76,7 @@ class Lifetime:
         self._server_name = server_name
         self._by_process = {forks.checked_depth(): _Connections()}
 
-    def direct(self, kind: type[CallerDriver]) -> Client | None:
+    def direct(self, kind: type[CallerDriver]) -> TrioClient | None:
         """Return the client on this kind of driver, or None to use the portal. Hot path."""
         connections = self._by_process.get(forks.checked_depth()) or self._connections()
         settings, portal = self._settings, connections.portal
@@ -90,7 +90,7 @@ class Lifetime:
                 if kind not in connections.clients:
                     driver = kind(make_engine)
                     connections.drivers.append(driver)
-                    connections.clients[kind] = Client(driver, Random())
+                    connections.clients[kind] = TrioClient(driver, Random())
         return connections.clients[kind]
 
     @property

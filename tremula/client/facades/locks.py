@@ -18,9 +18,9 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Generic, Self, TypeVar, Unpack
 
-from tremula.client.api.client import Client
+from tremula.client.api.client import TrioClient
 from tremula.client.api.locks import Election, Lock, LockOptions, OpenBlocks
-from tremula.client.api.locks.held_lock import HeldLock
+from tremula.client.api.locks.held_lock import TrioHeldLock
 from tremula.client.facades.base import Facade, ProcessBoundFacade
 from tremula.client.facades.lifetime import Lifetime
 from tremula.client.facades.proxy import (
@@ -33,13 +33,13 @@ from tremula.client.facades.proxy import (
 from tremula.errors import LockTimeout
 
 
-class HeldLockFacade(ProcessBoundFacade[HeldLock]):
-    """An acquired lock; see `tremula.client.api.locks.held_lock.HeldLock`."""
+class HeldLockFacade(ProcessBoundFacade[TrioHeldLock]):
+    """An acquired lock; see `TrioHeldLock`."""
 
-    wait_lost = SharedMethod(HeldLock.wait_lost)
-    proclaim = SharedMethod(HeldLock.proclaim)
-    release = SharedMethod(HeldLock.release)
-    detach = SharedMethod(HeldLock.detach)
+    wait_lost = SharedMethod(TrioHeldLock.wait_lost)
+    proclaim = SharedMethod(TrioHeldLock.proclaim)
+    release = SharedMethod(TrioHeldLock.release)
+    detach = SharedMethod(TrioHeldLock.detach)
     name = SharedAttribute[str]()
     key = SharedAttribute[str]()
     token = SharedAttribute[int]()
@@ -61,7 +61,7 @@ class HeldLockFacade(ProcessBoundFacade[HeldLock]):
         A lost lock raises LockLost, unless the caller `is_failed` with an error of its own.
         """
         if self._portal.is_open:
-            return self._begin(HeldLock.finish, is_failed)
+            return self._begin(TrioHeldLock.finish, is_failed)
         # The client was closed, or this is a forked child, which leaves the lock to its parent.
         if self.lost and not (is_failed or self._portal.is_inherited):
             self.check()
@@ -78,7 +78,7 @@ class LockFacade(Facade[Lock], Generic[HeldForm]):
 
     _held_class: type[HeldForm]
 
-    def __init__(self, lifetime: Lifetime, find: Callable[[Client], Lock]) -> None:
+    def __init__(self, lifetime: Lifetime, find: Callable[[TrioClient], Lock]) -> None:
         """`find` makes the real lock from a client, of which a forked child has its own."""
         super().__init__(lifetime, find)
         self.name = self._peek().name
@@ -111,7 +111,7 @@ class ElectionFacade(Facade[Election], Generic[LockForm]):
 ElectionForm = TypeVar("ElectionForm", bound=ElectionFacade[Any])
 
 
-class LockingFacade(Facade[Client], Generic[LockForm, ElectionForm]):
+class LockingFacade(Facade[TrioClient], Generic[LockForm, ElectionForm]):
     """The client's methods that create locks; see `tremula.client.api.locks.Locking`."""
 
     _lock_class: type[LockForm]
@@ -189,7 +189,7 @@ class BlockingLock(LockFacade[BlockingHeldLock]):
     def _acquire(self, is_try: bool, is_block: bool = False) -> BlockingHeldLock:
         held = self._prepare(is_try)
         try:
-            wait_for_result(held._begin(HeldLock.acquire))
+            wait_for_result(held._begin(TrioHeldLock.acquire))
             if is_block:
                 self._blocks.push(threading.get_ident(), held)
         except BaseException:

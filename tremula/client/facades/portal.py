@@ -19,7 +19,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
-from tremula.client.api.client import Client, open_trio_client, record_exit_error
+from tremula.client.api.client import TrioClient, open_trio_client, record_exit_error
 from tremula.client.api.groups.delivery import Delivery, Effect, verdict_of
 from tremula.client.connection import forks
 from tremula.client.connection.call import HAS_WRITTEN, is_permanent
@@ -89,7 +89,7 @@ class Portal:
         """`network` replaces the real network while its nursery runs, and `host` the thread."""
         self._open = partial(open_trio_client, endpoints, tls=tls, options=options)
         self._network = network
-        self._client: Client | None = None
+        self._client: TrioClient | None = None
         self._nursery: trio.Nursery | None = None
         self._token: trio.lowlevel.TrioToken | None = None
         self._stop: trio.Event | None = None
@@ -106,7 +106,7 @@ class Portal:
         self._wait: Callable[[], object] = lambda: None  # waits for the thread to exit
 
     @property
-    def client(self) -> Client:
+    def client(self) -> TrioClient:
         """The client. Use it only in the portal's thread."""
         if self._client is None or self._nursery is None or self.is_inherited:
             raise self._closed_error()

@@ -23,7 +23,7 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import SELECTOR, add_labels, is_selector_unmatched
 from simulation.violation import Violation
 from tremula import effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.jobs.work import worker as job_worker
 from tremula.client.api.jobs.work.attempt import ClaimedAttempt
 from tremula.events.event import Event
@@ -186,7 +186,7 @@ class PlannedJobProducer(RoundsClient[JobHandlers]):
 
     ROUNDS = 25
 
-    async def play_round(self, client: Client) -> None:
+    async def play_round(self, client: TrioClient) -> None:
         """See `RoundsClient`."""
         random, workload = self.random, self.workload
         if not workload.is_defined:
@@ -203,7 +203,7 @@ class PlannedJobProducer(RoundsClient[JobHandlers]):
         jobs = [self._draw_job(queue) for queue in (ON_NODES, ON_NODES, ON_CLIENTS)]
         await self.send(client, "txn", [], effects.items(jobs), [])
 
-    async def finish(self, client: Client) -> bool:
+    async def finish(self, client: TrioClient) -> bool:
         """Return whether all jobs have finished, except those without a handler."""
         listed = [await self.send(client, "job.list", queue) for queue in (ON_NODES, ON_CLIENTS)]
         if any(not response.is_ok for response in listed):

@@ -7,7 +7,7 @@ import trio
 
 from simulation.node.hook_worker import HookWorker
 from tremula import Effect, HookContext, effects
-from tremula.client import Client
+from tremula.client import TrioClient
 from tremula.client.api.jobs.work import worker as job_worker
 from tremula.runtime.api.decorators import hook, job
 from tremula.runtime.api.delivery import Delivery
@@ -42,7 +42,7 @@ def register(
     registry.add(job(NAME, "probe", name="probe_jobs")(run_job))
 
 
-async def work(client: Client, name: str) -> None:
+async def work(client: TrioClient, name: str) -> None:
     """Run the application in a worker, until cancelled."""
 
     async def handle(request: AttemptRequest, delivery: Delivery) -> Outcome:

@@ -21,7 +21,7 @@ from tests.hooks.workers.teams import Worker
 from tremula import job
 from tremula.client import ClientOptions, open_trio_client
 from tremula.client.blocking import BlockingClient, open_client
-from tremula.client.effects import put
+from tremula.effects import put
 from tremula.errors import Forbidden, JobFailed, Unauthorized
 from tremula.net.address import parse_address
 

@@ -197,7 +197,7 @@ def test_asyncio_cancels_the_block_and_cleans_up_after_a_cancelled_waiter(endpoi
             await asyncio.sleep(TIMEOUT_S)  # sleep: cancelled by the loss
 
     async def main() -> None:
-        async with in_asyncio.open_client(endpoint) as client:
+        async with in_asyncio.open_asyncio_client(endpoint) as client:
             with pytest.raises(LockLost):
                 await lose(client)
             assert asyncio.current_task().cancelling() == 0

@@ -152,7 +152,10 @@ def test_an_asyncio_lease_reports_its_loss(host_and_port: Endpoint) -> None:
     """`wait_lost` returns, and the block ends with an error."""
 
     async def main() -> None:
-        async with in_asyncio.open_client([host_and_port]) as client, client.lease("1s") as lease:
+        async with (
+            in_asyncio.open_asyncio_client([host_and_port]) as client,
+            client.lease("1s") as lease,
+        ):
             with suppress(Rejected):  # on a busy machine it may have expired
                 await client.leases.revoke(lease)
             await lease.wait_lost()
@@ -168,7 +171,7 @@ def test_a_collection_is_shared_by_the_blocking_and_asyncio_clients(
     indexes = [tremula.Index("email", lambda user: user["email"], unique=True)]
 
     async def use() -> list[tremula.Record]:
-        async with in_asyncio.open_client([host_and_port]) as client:
+        async with in_asyncio.open_asyncio_client([host_and_port]) as client:
             users = client.collection(tremula.Subspace("users"), indexes)
             with pytest.raises(tremula.UniqueViolation):
                 await users.put(2, {"email": "ann"})
@@ -315,7 +318,7 @@ def test_asyncio_reads_writes_and_subscribes(host_and_port: Endpoint) -> None:
     """Results and errors match those of the trio client, and requests can run concurrently."""
 
     async def main() -> None:
-        async with in_asyncio.open_client([host_and_port]) as client:
+        async with in_asyncio.open_asyncio_client([host_and_port]) as client:
             await asyncio.gather(*(client.put(f"a/{n}", b"v") for n in range(50)))
             assert await client.count("a/", "a0") == 50
             with pytest.raises(Rejected):
@@ -342,7 +345,7 @@ def test_asyncio_consumes(host_and_port: Endpoint, mode: str) -> None:
     """Automatic and manual acks work in both modes."""
 
     async def main() -> None:
-        async with in_asyncio.open_client([host_and_port]) as client:
+        async with in_asyncio.open_asyncio_client([host_and_port]) as client:
             group = client.group(f"ac-{mode}")
             await group.create("ac.>", mode=mode)
             await client.publish_batch(

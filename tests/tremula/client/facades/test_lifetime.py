@@ -89,7 +89,7 @@ def test_asyncio_has_long_lived_clients_too(endpoint: str) -> None:
     """Opened in one place and closed in another."""
 
     async def main() -> None:
-        client = in_asyncio.open_client(endpoint)
+        client = in_asyncio.open_asyncio_client(endpoint)
         assert await client.put("a", "v") > 0
         await client.aclose()
         with pytest.raises(Closed):

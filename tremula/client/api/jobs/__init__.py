@@ -88,7 +88,7 @@ class Changes(TypedDict, total=False):
     delay_ms: int
 
 
-class JobHandle(Generic[Result_co]):
+class TrioJobHandle(Generic[Result_co]):
     """A handle for a submitted job."""
 
     def __init__(
@@ -365,13 +365,13 @@ class Queueing(Requesting):
         content_type: str | None = None,
         headers: dict[str, str] | None = None,
         **options: Unpack[JobOptions],
-    ) -> JobHandle[Any]: ...
+    ) -> TrioJobHandle[Any]: ...
     @overload
     async def submit(
         self, function: Submittable[P, T], /, *args: P.args, **kwargs: P.kwargs
-    ) -> JobHandle[T]: ...
+    ) -> TrioJobHandle[T]: ...
     @shows_first_overload
-    async def submit(self, /, *args: Any, **kwargs: Any) -> JobHandle:
+    async def submit(self, /, *args: Any, **kwargs: Any) -> TrioJobHandle:
         """Submit a job, as `submit(send, order)` or `submit("mail", "send", payload, delay="1m")`.
 
         After a function with `@job`, all arguments are its own, and `send.using(...)` sets options.
@@ -384,23 +384,23 @@ class Queueing(Requesting):
 
             result_type = raises_malformed(results.result_type)(args[0])
         job_id, is_new = await self.request(*effect)
-        return JobHandle(self, str(effect.arguments[0]), job_id, is_new, result_type)
+        return TrioJobHandle(self, str(effect.arguments[0]), job_id, is_new, result_type)
 
     async def submit_many(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
-    ) -> list[JobHandle]:
+    ) -> list[TrioJobHandle]:
         """Submit many `submit(...)` effects, in atomic batches of 500.
 
         If a batch after the first is refused, this raises PartlyApplied.
         """
-        waiting, handles = effects.items(jobs), list[JobHandle]()
+        waiting, handles = effects.items(jobs), list[TrioJobHandle]()
         if any(name != "job.submit" for name, *_ in waiting):
             raise Malformed("submit_many: expected only submit(...) effects")
         for part in _transactions(waiting):
             with partly_applied_if(bool(handles), done=(each.id for each in handles)):
                 _, results = await self.request("txn", [[], part, []], **wait)
             handles += [
-                JobHandle(self, str(item[1]), job_id, is_new)
+                TrioJobHandle(self, str(item[1]), job_id, is_new)
                 for item, (job_id, is_new) in zip(part, results, strict=True)
             ]
         return handles
@@ -413,7 +413,7 @@ class Queueing(Requesting):
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],
-    ) -> JobHandle[T]: ...
+    ) -> TrioJobHandle[T]: ...
     @overload
     async def start_workflow(
         self,
@@ -421,7 +421,7 @@ class Queueing(Requesting):
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],
-    ) -> JobHandle[T]: ...
+    ) -> TrioJobHandle[T]: ...
     @overload
     async def start_workflow(
         self,
@@ -430,7 +430,7 @@ class Queueing(Requesting):
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],
-    ) -> JobHandle[Any]: ...
+    ) -> TrioJobHandle[Any]: ...
     async def start_workflow(
         self,
         target: Any,
@@ -438,7 +438,7 @@ class Queueing(Requesting):
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],
-    ) -> JobHandle:
+    ) -> TrioJobHandle:
         """Start a run of a workflow or of "QUEUE/NAME", or return the one that has this `id`."""
         from tremula.runtime.calls import results
         from tremula.workflows import starting
@@ -446,17 +446,17 @@ class Queueing(Requesting):
         effect = raises_malformed(starting.start_workflow)(target, input, id=id, **options)
         result_type = raises_malformed(results.result_type)(target)
         job_id, is_new = await self.request(*effect)
-        return JobHandle(self, str(effect.arguments[0]), job_id, is_new, result_type)
+        return TrioJobHandle(self, str(effect.arguments[0]), job_id, is_new, result_type)
 
     @overload
     async def find_run(
         self, target: TypedTarget[Any, T], id: str, **wait: Unpack[TimeoutOptions]
-    ) -> JobHandle[T]: ...
+    ) -> TrioJobHandle[T]: ...
     @overload
     async def find_run(
         self, target: UntypedTarget, id: str, **wait: Unpack[TimeoutOptions]
-    ) -> JobHandle[Any]: ...
-    async def find_run(self, target: Any, id: str, **wait: Unpack[TimeoutOptions]) -> JobHandle:
+    ) -> TrioJobHandle[Any]: ...
+    async def find_run(self, target: Any, id: str, **wait: Unpack[TimeoutOptions]) -> TrioJobHandle:
         """Return the run of a workflow that has this `id`. Raises Rejected("unknown_job")."""
         from tremula.runtime.calls import results
         from tremula.workflows import targets
@@ -464,11 +464,11 @@ class Queueing(Requesting):
         key = raises_malformed(targets.unique_key_of)(target, id)
         queue, _ = targets.address_of(target)
         found = await self.request("workflow.show", [queue, key, 0, 1], **wait)
-        return JobHandle(self, queue, found["id"], False, results.result_type(target))
+        return TrioJobHandle(self, queue, found["id"], False, results.result_type(target))
 
-    def job(self, queue: str, identity: int) -> JobHandle:
+    def job(self, queue: str, identity: int) -> TrioJobHandle:
         """Return a handle for a job."""
-        return JobHandle(self, queue, identity)
+        return TrioJobHandle(self, queue, identity)
 
     def queue(self, name: str) -> Queue:
         """Return a handle for a queue."""

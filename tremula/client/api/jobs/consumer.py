@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
 from tremula.client.api.groups.delivery import Delivery
-from tremula.client.api.jobs.handle import Job, log
+from tremula.client.api.jobs.handle import TrioJob, log
 from tremula.client.api.jobs.member import QueueMember
 from tremula.client.api.jobs.registration import Deployment
 from tremula.client.api.requesting import Requesting
@@ -82,7 +82,7 @@ class Jobs:
     def __aiter__(self) -> Jobs:
         return self
 
-    async def __anext__(self) -> Job:
+    async def __anext__(self) -> TrioJob:
         """Wait for the next job.
 
         With a `concurrency` of 1, this completes the previous job. With more, it waits while that
@@ -92,7 +92,7 @@ class Jobs:
             self._worker.settle_all(is_done=True)
         return await self.take()
 
-    async def take(self) -> Job:
+    async def take(self) -> TrioJob:
         """Wait for the next job without settling the previous one."""
         worker = self._worker
         while len(worker.in_flight) >= self._worker.concurrency:
@@ -100,15 +100,15 @@ class Jobs:
         self._token = trio.lowlevel.current_trio_token()
         return self._job_of(await worker.__anext__())
 
-    def take_nowait(self) -> Job | None:
+    def take_nowait(self) -> TrioJob | None:
         """Return a prefetched job for the slot of one that was just settled. Hot path."""
         has_slot = len(self._worker.in_flight) < self._worker.concurrency
         delivery = self._worker.next_nowait() if has_slot else None
         return None if delivery is None else self._job_of(delivery)
 
-    def _job_of(self, delivery: Delivery) -> Job:
+    def _job_of(self, delivery: Delivery) -> TrioJob:
         cancelling = self._worker.in_flight[delivery] = CancelSignal()
-        job = Job(delivery, self._worker, cancelling, self)
+        job = TrioJob(delivery, self._worker, cancelling, self)
         if REVIVED_HEADER in delivery.event.headers:
             warning = "this debounced job was dead, so its old payload may overwrite a newer one"
             log.warning("%r: %s", job, warning, extra={"job_id": job.id})

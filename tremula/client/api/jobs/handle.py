@@ -67,7 +67,7 @@ class JobHolder(Protocol):
 
     def settle_job(
         self,
-        job: Job,
+        job: TrioJob,
         verdict_name: str,
         argument: object,
         verdict: Verdict | None,
@@ -81,20 +81,20 @@ class JobHolder(Protocol):
     def expedite(self) -> None:
         """Send the pending outcomes now."""
 
-    def report_nowait(self, job: Job, progress: int | None, text: str) -> None:
+    def report_nowait(self, job: TrioJob, progress: int | None, text: str) -> None:
         """Report progress, and ignore the response."""
 
-    def lease_deadline(self, job: Job) -> float:
+    def lease_deadline(self, job: TrioJob) -> float:
         """Return the time, on the client's clock, until which the lease is certainly valid."""
 
-    async def report_progress(self, job: Job, progress: int | None, text: str) -> bool:
+    async def report_progress(self, job: TrioJob, progress: int | None, text: str) -> bool:
         """Report progress. Return False if the job was cancelled."""
 
     async def request(self, name: str, args: list[Any]) -> Any:
         """Send a request through the worker's client."""
 
 
-class Job:
+class TrioJob:
     """A job leased to this worker."""
 
     __slots__ = (
@@ -326,7 +326,7 @@ class Job:
         """Send any request of docs/reference/protocol.md through the worker's client."""
         return await self._holder.request(name, args)
 
-    async def __aenter__(self) -> Job:
+    async def __aenter__(self) -> TrioJob:
         return self
 
     async def __aexit__(
@@ -389,7 +389,7 @@ class _Output:
 
     is_cancelled: Final = False
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: TrioJob) -> None:
         self._job = job
 
     def report(self, text: str, percent: int | None) -> None:

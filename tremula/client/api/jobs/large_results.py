@@ -9,7 +9,7 @@ from typing import Final
 
 from tremula.client.api.groups.delivery import Waiter
 from tremula.client.api.groups.intake import IntakeOwner
-from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.handle import TrioJob
 from tremula.client.api.requesting import Requesting
 from tremula.errors import LimitExceeded
 from tremula.groups.cursor import Verdict
@@ -24,7 +24,7 @@ class LargeResults:
     """Checks the large results of one worker before they are sent."""
 
     def __init__(self, requesting: Requesting, worker: IntakeOwner) -> None:
-        self.unchecked: dict[tuple[int, int], Job] = {}  # by id and token
+        self.unchecked: dict[tuple[int, int], TrioJob] = {}  # by id and token
         self._requesting = requesting
         self._worker = worker
 

@@ -27,7 +27,7 @@ from tremula.client.api.groups.consumer import MEMBER_TTL_MS, Consumer
 from tremula.client.api.groups.delivery import Delivery, Waiter
 from tremula.client.api.groups.intake import Intake
 from tremula.client.api.jobs.function_limits import WAIT_S_MAX
-from tremula.client.api.jobs.handle import Job, log
+from tremula.client.api.jobs.handle import TrioJob, log
 from tremula.client.api.jobs.heartbeats import Heartbeats
 from tremula.client.api.jobs.large_results import LargeResults
 from tremula.client.api.jobs.lease_keeper import JobLeaseKeeper
@@ -142,7 +142,7 @@ class _JobIntake(CompetingIntake):
         tokens = {item[0]: item[1] for item, _, _ in sending}
         tokens |= self._jobs.tokens()
         for delivery, cancelling in list(worker.in_flight.items()):
-            if blocked_s * 1000 > (Job(delivery, worker, cancelling).timeout_ms or inf):
+            if blocked_s * 1000 > (TrioJob(delivery, worker, cancelling).timeout_ms or inf):
                 tokens.pop(delivery.revision, None)
         await self._extend_through(client, tokens)
         await worker.keep_alive_through(client, sent_at)
@@ -360,7 +360,7 @@ class QueueMember(Consumer):
 
     def settle_job(
         self,
-        job: Job,
+        job: TrioJob,
         verdict_name: str,
         argument: object,
         verdict: Verdict | None,
@@ -394,7 +394,7 @@ class QueueMember(Consumer):
         """Raise LimitExceeded unless the cluster takes this large result and its effects."""
         self.large_results.check(result, verdict)
 
-    def lease_deadline(self, job: Job) -> float:
+    def lease_deadline(self, job: TrioJob) -> float:
         """Return the time until which this worker certainly holds the job."""
         lease = job.delivery.origin
         assert isinstance(lease, EventsLease), "see `CompetingIntake`"
@@ -407,7 +407,7 @@ class QueueMember(Consumer):
         if self._intake is not None:
             self._intake.expedite()
 
-    def report_nowait(self, job: Job, progress: int | None, text: str) -> None:
+    def report_nowait(self, job: TrioJob, progress: int | None, text: str) -> None:
         """Send a job's progress and log text. A refusal is only logged."""
         args = [self.queue, self.member, job.id, job.delivery.token, progress, text]
 
@@ -417,7 +417,7 @@ class QueueMember(Consumer):
 
         self._requesting.request_nowait("job.note", args, check)
 
-    async def report_progress(self, job: Job, progress: int | None, text: str) -> bool:
+    async def report_progress(self, job: TrioJob, progress: int | None, text: str) -> bool:
         """Send a job's progress and log text. Return False if the job was cancelled."""
         args = [self.queue, self.member, job.id, job.delivery.token, progress, text]
         try:
@@ -463,7 +463,7 @@ class QueueMember(Consumer):
         try:
             group = await self._requesting.request("group.describe", [self.group])
             # An empty report, which raises Fenced if the lease has ended already.
-            await self.report_progress(Job(delivery, self, CancelSignal()), None, "")
+            await self.report_progress(TrioJob(delivery, self, CancelSignal()), None, "")
         except Fenced:
             deadline = 0.0
         except TremulaError:
@@ -485,9 +485,9 @@ class QueueMember(Consumer):
             self._intake.resize(slots, extra_leases)
 
     def settle_all(self, error: BaseException | None = None, *, is_done: bool) -> None:
-        """Settle all unsettled jobs in flight; see `Job.end_nowait`."""
+        """Settle all unsettled jobs in flight; see `TrioJob.end_nowait`."""
         for delivery, cancelling in list(self.in_flight.items()):
-            Job(delivery, self, cancelling).end_nowait(error, is_done=is_done)
+            TrioJob(delivery, self, cancelling).end_nowait(error, is_done=is_done)
 
     async def leave_later(self) -> None:
         """Close after a delay, because the iterator and its jobs were garbage collected.

@@ -23,7 +23,7 @@ UNKNOWN_LEASE: Final = "unknown_lease"
 REVOKE_TIMEOUT_MS: Final = 5_000
 
 
-class Lease:
+class TrioLease:
     """`async with` grants the lease, renews it during the block, and then revokes it.
 
     Leaving the block raises `LeaseLost` if the lease was lost, unless the block itself raised.

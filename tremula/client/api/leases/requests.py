@@ -3,7 +3,7 @@
 from typing import Any, Final, SupportsIndex, Unpack
 
 from tremula.client.api import effects
-from tremula.client.api.leases.lease import Lease, unknown_lease
+from tremula.client.api.leases.lease import TrioLease, unknown_lease
 from tremula.client.api.requesting import Requesting, TimeoutOptions, in_ms
 from tremula.values.units import Duration
 
@@ -39,9 +39,9 @@ class Leases:
         ids = [effects.lease_id(each) for each in leases]
         return list(await self._requesting.request("lease.renew", [ids], **wait)) if ids else []
 
-    def keep_alive(self, lease: LeaseOrId) -> Lease:
+    def keep_alive(self, lease: LeaseOrId) -> TrioLease:
         """Return an existing lease that `async with` renews, but does not revoke."""
-        return Lease(self._requesting, 0, effects.lease_id(lease))
+        return TrioLease(self._requesting, 0, effects.lease_id(lease))
 
     async def revoke(self, lease: LeaseOrId, **wait: Unpack[TimeoutOptions]) -> int:
         """Delete a lease with its keys, and return the number of keys."""

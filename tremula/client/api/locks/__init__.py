@@ -14,7 +14,7 @@ from typing import Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpa
 
 from tremula.client.api import effects
 from tremula.client.api.events.subscription import Subscription
-from tremula.client.api.locks.held_lock import HeldLock, LockSettings
+from tremula.client.api.locks.held_lock import LockSettings, TrioHeldLock
 from tremula.client.api.requesting import Requesting, TimeoutOptions, in_ms
 from tremula.errors import LockTimeout, Malformed
 from tremula.lazy_imports import trio
@@ -91,20 +91,20 @@ class Lock:
         self.name: str = settings.name  # the lock's name
         self._settings = settings
         self._client = client
-        self._blocks: OpenBlocks[HeldLock] = OpenBlocks()
+        self._blocks: OpenBlocks[TrioHeldLock] = OpenBlocks()
 
-    async def acquire(self) -> HeldLock:
+    async def acquire(self) -> TrioHeldLock:
         """Wait for the lock. Raises LockTimeout."""
         return await self._prepare(is_try=False).acquire()
 
-    async def try_acquire(self) -> HeldLock | None:
+    async def try_acquire(self) -> TrioHeldLock | None:
         """Take the lock if it is free, and otherwise return None."""
         try:
             return await self._prepare(is_try=True).acquire()
         except LockTimeout:
             return None
 
-    async def __aenter__(self) -> HeldLock:
+    async def __aenter__(self) -> TrioHeldLock:
         held = await self.acquire()
         return await self._blocks.push(trio.lowlevel.current_task(), held).__aenter__()
 
@@ -116,9 +116,9 @@ class Lock:
     ) -> None:
         await self._blocks.pop(trio.lowlevel.current_task()).__aexit__(kind, error, traceback)
 
-    def _prepare(self, is_try: bool) -> HeldLock:
+    def _prepare(self, is_try: bool) -> TrioHeldLock:
         settings = self._settings._replace(timeout_ms=0) if is_try else self._settings
-        return HeldLock(self._client, settings)
+        return TrioHeldLock(self._client, settings)
 
 
 class Election:

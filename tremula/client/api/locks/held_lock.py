@@ -25,7 +25,7 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, Unpack
 
 from tremula.client.api import effects
-from tremula.client.api.leases.lease import Lease, revoke_or_abandon
+from tremula.client.api.leases.lease import TrioLease, revoke_or_abandon
 from tremula.client.api.requesting import WAIT_ROUND_MS, Requesting, TimeoutOptions
 from tremula.client.connection.call import HAS_WRITTEN, is_permanent
 from tremula.effects import compare
@@ -69,7 +69,7 @@ class LockSettings(NamedTuple):
     timeout_ms: int | None  # None waits forever, and 0 not at all
 
 
-class HeldLock:
+class TrioHeldLock:
     """A lock, a slot of a semaphore or a leadership that this client has acquired.
 
     As a context manager it releases on exit. If it is lost, it cancels the block and raises
@@ -84,7 +84,7 @@ class HeldLock:
         self.margin_s = min(settings.ttl_ms * 0.001 * MARGIN_SHARE, MARGIN_S_MAX)
         self.on_lost: Callable[[], object] = lambda: None  # called in the client's thread
         self._client = client
-        self._lease = Lease(client, settings.ttl_ms)
+        self._lease = TrioLease(client, settings.ttl_ms)
         self._settings = settings
         self._wait_deadline, self._taken_at = inf, -inf
         self._is_started = self._is_holder = self._is_leaving = self._is_detached = False
@@ -274,7 +274,7 @@ class HeldLock:
             trio.current_time(),
         )
         self.key = f"{name}/{self.lease:x}"
-        self._lease = Lease(client, ttl_ms)
+        self._lease = TrioLease(client, ttl_ms)
         options = {"kind": kind, "limit": limit, "wait": timeout_ms != 0}
         left_ms = max((self._wait_deadline - sent_at) * 1000, JOIN_TIMEOUT_MS_MIN)
         try:

@@ -13,8 +13,8 @@ import trio
 import tremula
 from tests.hooks.callable_kinds import NOT_RUN, REFUSED, runnable
 from tremula.client import asyncio as asyncio_client
-from tremula.client import blocking, open_client
-from tremula.client.effects import put
+from tremula.client import blocking, open_trio_client
+from tremula.client.api.effects import put
 from tremula.errors import Closed, JobFailed, Malformed
 
 Functions = dict[str, Callable[[Any], Any]]
@@ -58,7 +58,7 @@ def _asyncio(endpoint: str, functions: Functions, stop: threading.Event) -> None
         return asyncio.create_task(_async_work(job))
 
     async def main() -> None:
-        async with asyncio_client.open_client(endpoint) as client:
+        async with asyncio_client.open_asyncio_client(endpoint) as client:
             jobs = _jobs("asyncio", functions | {"task": returns_task})
             task = asyncio.create_task(client.work("asyncio", jobs))
             await asyncio.to_thread(stop.wait)
@@ -69,7 +69,7 @@ def _asyncio(endpoint: str, functions: Functions, stop: threading.Event) -> None
 
 def _trio(endpoint: str, functions: Functions, stop: threading.Event) -> None:
     async def main() -> None:
-        async with open_client(endpoint) as client, trio.open_nursery() as nursery:
+        async with open_trio_client(endpoint) as client, trio.open_nursery() as nursery:
             nursery.start_soon(client.work, "trio", _jobs("trio", functions))
             await trio.to_thread.run_sync(stop.wait)
             nursery.cancel_scope.cancel()

@@ -24,7 +24,7 @@ from tremula.client import blocking
 from tremula.client.api.jobs.member import _JobIntake
 from tremula.client.blocking import BlockingClient
 from tremula.client.connection.connector import Endpoint
-from tremula.client.effects import put, submit
+from tremula.effects import put, submit
 from tremula.errors import Closed, JobFailed
 from tremula.runtime.api.exceptions import GiveUp, Snooze, Stopped
 
@@ -301,7 +301,7 @@ def test_a_worker_runs_under_asyncio(host_and_port: Endpoint) -> None:
             job.progress(10)
             return int(job.content()) + 1
 
-        async with in_asyncio.open_client([host_and_port]) as client:
+        async with in_asyncio.open_asyncio_client([host_and_port]) as client:
             working = asyncio.create_task(client.work("loops", [any_job("loops", run)]))
             result = await (await client.submit("loops", "any", 1)).wait()
             working.cancel()

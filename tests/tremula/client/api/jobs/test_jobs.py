@@ -9,10 +9,9 @@ import trio
 
 from tests.harness.waiting import until_sync
 from tremula.client import asyncio as in_asyncio
-from tremula.client import blocking
-from tremula.client import open_client as open_trio_client
+from tremula.client import blocking, open_trio_client
+from tremula.client.api.effects import put, submit
 from tremula.client.connection.connector import Endpoint
-from tremula.client.effects import put, submit
 from tremula.errors import Fenced, JobFailed, LimitExceeded, Malformed, Rejected, Timeout
 
 
@@ -191,7 +190,7 @@ def test_under_asyncio(host_and_port: Endpoint) -> None:
     """The asyncio client has the same job API."""
 
     async def work() -> list[object]:
-        async with in_asyncio.open_client([host_and_port]) as client:
+        async with in_asyncio.open_asyncio_client([host_and_port]) as client:
             submitted = [await client.submit("aio", "n", n) for n in range(5)]
             got = []
             async with client.jobs("aio") as jobs:

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 import trio
 
 from tremula.client.api.groups.delivery import Waiter
-from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.handle import TrioJob
 from tremula.errors import LimitExceeded, Malformed, Rejected
 from tremula.groups.lease import EventsLease
 from tremula.jobs.definition import Policy
@@ -34,7 +34,7 @@ STOPPED: Final = "stopped"
 TAKEN: Final = "taken over"  # by another worker, with `overlap`
 
 
-def margin_s(job: Job) -> float:
+def margin_s(job: TrioJob) -> float:
     """Return how long before the end of its lease a job is stopped."""
     lease = job.delivery.origin
     assert isinstance(lease, EventsLease), "see `CompetingIntake`"
@@ -57,7 +57,7 @@ class ClaimedAttempt:
     is_process_tainted = False  # nothing could replace the user's own process
 
     def __init__(
-        self, job: Job, policy: Policy, on_end: Callable[[ClaimedAttempt, Outcome | None], None]
+        self, job: TrioJob, policy: Policy, on_end: Callable[[ClaimedAttempt, Outcome | None], None]
     ) -> None:
         self.job = job
         self.policy = policy
@@ -161,13 +161,13 @@ class ClaimedAttempt:
 class Executor(Protocol):
     """Runs attempts, in this process or in others."""
 
-    def policy_of(self, job: Job) -> Policy | None:
+    def policy_of(self, job: TrioJob) -> Policy | None:
         """Return the policy of the job's function, or None to leave it to another worker.
 
         Each function has its own object, by which its `concurrency` is counted.
         """
 
-    def needs_process(self, job: Job) -> bool:
+    def needs_process(self, job: TrioJob) -> bool:
         """Return whether a job of an async function would start in a process of its own."""
 
     def start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:

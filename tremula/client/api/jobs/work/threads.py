@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
-from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.handle import TrioJob
 from tremula.client.api.jobs.options import Function, Functions
 from tremula.client.api.jobs.work.attempt import TIMEOUT, ClaimedAttempt
 from tremula.client.api.jobs.work.job_thread import JobThread
@@ -57,7 +57,7 @@ class AsyncioAccess(NamedTuple):
     """The means for a blocking or asyncio client to run async functions."""
 
     loop: AbstractEventLoop | None  # the program's own; without one, each function's is chosen
-    wrap: Callable[[Job], Any] = lambda job: job  # returns an `AsyncioJob`, for its requests
+    wrap: Callable[[TrioJob], Any] = lambda job: job  # returns an `AsyncioJob`, for its requests
 
 
 class _Route(NamedTuple):
@@ -112,11 +112,11 @@ class ThreadExecutor:
             log.warning("%s: `work` has only one process; use tremula-worker", name_of(function))
         return _Route(function, is_async(function), policy_of(function), choose_loop(function))
 
-    def policy_of(self, job: Job) -> Policy | None:
+    def policy_of(self, job: TrioJob) -> Policy | None:
         route = self._routes.find(job.name)
         return None if route is None else route.policy
 
-    def needs_process(self, job: Job) -> bool:
+    def needs_process(self, job: TrioJob) -> bool:
         return False
 
     def start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
@@ -214,7 +214,7 @@ class ThreadExecutor:
         )
         return None if is_overdue() else outcome
 
-    def _request_from_thread(self, job: Job, name: str, args: list[Any]) -> Any:
+    def _request_from_thread(self, job: TrioJob, name: str, args: list[Any]) -> Any:
         return trio.from_thread.run(job.request, name, args, trio_token=self._token)
 
     def _context(self, attempt: ClaimedAttempt) -> JobContext:

@@ -23,7 +23,7 @@ import trio
 
 from tremula.client.api.groups.delivery import Delivery
 from tremula.client.api.jobs.consumer import Jobs
-from tremula.client.api.jobs.handle import Job, log
+from tremula.client.api.jobs.handle import TrioJob, log
 from tremula.client.api.jobs.options import ONE_BY_DEFAULT, Functions, Working
 from tremula.client.api.jobs.registration import Deployment
 from tremula.client.api.jobs.stop_signals import on_stop_signal
@@ -150,7 +150,7 @@ class Work:
     def _has_slot(self) -> bool:
         return len(self._attempts) < self._jobs.concurrency
 
-    def _admit(self, job: Job) -> bool:
+    def _admit(self, job: TrioJob) -> bool:
         """Begin an attempt, or postpone the job and return False. Hot path."""
         assert self._nursery is not None, "it is running"
         policy = self._executor.policy_of(job)
@@ -198,7 +198,7 @@ class Work:
         is_full = self._async.is_full(attempt.job.name)
         return self._running[attempt.function_id] < limit and not is_full
 
-    def _must_run_alone(self, job: Job) -> bool:
+    def _must_run_alone(self, job: TrioJob) -> bool:
         return self._jobs.isolates_suspects and job.is_suspect
 
     async def _start_in_turn(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:

@@ -1,1 +1,0 @@
-from tremula.client.asyncio import *  # noqa: F403

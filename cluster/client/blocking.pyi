@@ -1,1 +1,0 @@
-from tremula.client.blocking import *  # noqa: F403

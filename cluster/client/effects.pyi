@@ -1,1 +1,0 @@
-from tremula.client.effects import *  # noqa: F403
