@@ -181,7 +181,7 @@ async def consume(client: TrioClient, mode: Any) -> None:
     async with group.consume(auto_ack=False) as deliveries:
         async for delivery in deliveries:
             if delivery.attempt <= int(delivery.event.payload):
-                await delivery.nack(0)
+                await delivery.nack(delay="0s")
             else:
                 delivery.ack_nowait([put(f"seen/{delivery.event.key}", b"")])
 

@@ -94,7 +94,6 @@ def put(
     value: object,
     *,
     ttl: Duration | None = None,
-    ttl_ms: int | None = None,
     expected_revision: int | None = None,
     lease: SupportsIndex | str | None = None,
     keep_ttl: bool | None = None,
@@ -111,7 +110,7 @@ def put(
     arguments: tuple[object, ...] = (
         _text("key", key),
         _value(value),
-        _number("ttl_ms", in_ms("ttl", ttl, ttl_ms), 1),
+        _number("ttl", in_ms("ttl", ttl), 1),
         _number("expected_revision", expected_revision, 0),
     )
     if keep_ttl is not None:
@@ -146,7 +145,6 @@ def increment(
     amount: int = 1,
     *,
     ttl: Duration | None = None,
-    ttl_ms: int | None = None,
     lease: SupportsIndex | str | None = None,
 ) -> Effect:
     """Add `amount`, which may be negative, to the integer in a key. It never conflicts.
@@ -157,9 +155,9 @@ def increment(
     if _number("amount", amount, -INTEGER_MAX - 1) is None:
         raise TypeError("amount: expected an integer, got None")
     arguments = (_text("key", key), amount)
-    if ttl is None and ttl_ms is None and lease is None:
+    if ttl is None and lease is None:
         return Effect("increment", arguments)
-    ttl_ms = _number("ttl_ms", in_ms("ttl", ttl, ttl_ms), 1)
+    ttl_ms = _number("ttl", in_ms("ttl", ttl), 1)
     return Effect("increment", (*arguments, ttl_ms, None if lease is None else lease_id(lease)))
 
 
@@ -191,7 +189,6 @@ def publish_later(
     payload: object,
     *,
     delay: Duration | None = None,
-    delay_ms: int | None = None,
     key: str | None = None,
     content_type: str | None = None,
     headers: dict[str, str] | None = None,
@@ -203,7 +200,7 @@ def publish_later(
     A negative delay counts as zero. To set a timer, use `send`, which passes its `name` here.
     """
     arguments = _event(topic, payload, key, content_type, headers)
-    wait_ms = _number("delay_ms", delay_in_ms("delay", delay, delay_ms), 0)
+    wait_ms = _number("delay", delay_in_ms("delay", delay), 0)
     if wait_ms is None:
         raise TypeError("publish_later: expected a delay")
     arguments = (*arguments, _options(None, None, schema_version), wait_ms)
@@ -313,7 +310,6 @@ def emit(
     payload: object,
     *,
     reply_within: Duration | None = None,
-    reply_within_ms: int | None = None,
     key: str | None = None,
     content_type: str | None = None,
     headers: dict[str, str] | None = None,
@@ -321,7 +317,7 @@ def emit(
     schema_version: str | None = None,
 ) -> Effect:
     """Publish a request that can be answered within a time like "1h" (default: one minute)."""
-    within_ms = _number("reply_within", in_ms("reply_within", reply_within, reply_within_ms), 1)
+    within_ms = _number("reply_within", in_ms("reply_within", reply_within), 1)
     event = _event(topic, payload, key, content_type, headers)
     options = _options(message_id, None, schema_version)
     return Effect("emit", (*event, options, REPLY_MS if within_ms is None else within_ms))

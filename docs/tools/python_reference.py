@@ -5,8 +5,7 @@ import inspect
 import pkgutil
 import re
 import tomllib
-from collections.abc import Collection, Iterator
-from copy import deepcopy
+from collections.abc import Iterator
 from dataclasses import dataclass, is_dataclass
 from functools import cache
 from pathlib import Path
@@ -68,7 +67,7 @@ def undescribed() -> Iterator[str]:
     for item in items():
         if not item.definition.description.strip():
             yield f"{item.name} ({item.definition.location})"
-        for name, member in _recommended(item).items():
+        for name, member in item.members.items():
             if not member.description:
                 yield f"{item.name}.{name} ({member.location})"
 
@@ -99,7 +98,7 @@ def _class(item: Item) -> Iterator[str]:
     yield from _describe(item.name, item.definition, is_blocking=item.is_blocking)
     yield from _attributes(item)
     if item is not read_item(_CLIENT):  # its methods are on the pages of their tasks
-        for name, member in _recommended(item).items():
+        for name, member in item.members.items():
             if member.signatures:
                 yield from _method(item, name)
 
@@ -109,23 +108,8 @@ def _method(item: Item, name: str) -> Iterator[str]:
     yield from _describe(name, item.members[name], is_blocking=item.is_blocking)
 
 
-def _older(owner: str, names: Collection[str]) -> set[str]:
-    """Return the older forms among the members of a class, or the parameters of a function."""
-    return {*_CONTENTS["older"].get(owner, "").split(), *(f"{name}_ms" for name in names)}
-
-
-def _is_older_overload(node: FunctionNode) -> bool:
-    keywords = zip(node.args.kwonlyargs, node.args.kw_defaults, strict=True)
-    return any(not default and each.arg in _older(node.name, ()) for each, default in keywords)
-
-
-def _recommended(item: Item) -> dict[str, Definition]:
-    older = _older(item.name, item.members)
-    return {name: member for name, member in item.members.items() if name not in older}
-
-
 def _attributes(item: Item) -> Iterator[str]:
-    names = [name for name, member in _recommended(item).items() if not member.signatures]
+    names = [name for name, member in item.members.items() if not member.signatures]
     if groups := _CONTENTS["groups"].get(item.name):
         if sorted(" ".join(groups.values()).split()) != sorted(names):
             raise ValueError(f"python_pages.toml must list each option of {item.name} in one group")
@@ -153,8 +137,7 @@ def _attribute_table(item: Item, names: list[str]) -> str:
 
 
 def _describe(name: str, definition: Definition, *, is_blocking: bool) -> Iterator[str]:
-    nodes = [node for node in definition.signatures if not _is_older_overload(node)]
-    code = "\n".join(_signature(name, node, is_blocking) for node in nodes)
+    code = "\n".join(_signature(name, node, is_blocking) for node in definition.signatures)
     if code:
         yield f"```py\n{code}\n```"
     description = definition.description
@@ -179,23 +162,11 @@ def _signature(name: str, node: FunctionNode, is_blocking: bool) -> str:
         name = f"async {name}"
     if is_blocking:
         result = re.sub("Async|Trio", "", result)
-    parameters = list(_parameters(_without_older(node)))
+    parameters = list(_parameters(node.args))
     line = f"{name}({', '.join(parameters)}){result}"
     if len(line) <= _LINE_LENGTH_MAX:
         return line
     return "\n".join([f"{name}(", *(f"    {each}," for each in parameters), f"){result}"])
-
-
-def _without_older(node: FunctionNode) -> ast.arguments:
-    """Remove the older parameters. Those that follow one can then be passed only by keyword."""
-    arguments = deepcopy(node.args)
-    older = _older(node.name, [each.arg for each in (*arguments.args, *arguments.kwonlyargs)])
-    keywords = list(zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True))
-    while any(each.arg in older for each in arguments.args):
-        keywords.insert(0, (arguments.args.pop(), arguments.defaults.pop()))
-    arguments.kwonlyargs = [each for each, _ in keywords if each.arg not in older]
-    arguments.kw_defaults = [default for each, default in keywords if each.arg not in older]
-    return arguments
 
 
 def _parameters(arguments: ast.arguments) -> Iterator[str]:

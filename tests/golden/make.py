@@ -132,7 +132,7 @@ async def make(target: Path) -> None:
                 for number in range(5):
                     await client.delete(f"key/{number:02}")
                 await client.erasures.wait(await client.erasures.start(key="key/00"))
-                await client.put("with/ttl", b"for long", ttl_ms=DECADE_MS)
+                await client.put("with/ttl", b"for long", ttl=f"{DECADE_MS}ms")
                 await client.publish("orders.created", b"{}", key="order-1")
                 await make_groups(client)
                 await make_switches(client)
@@ -192,7 +192,7 @@ async def make_groups(client: TrioClient) -> None:
     """Create groups of both modes, a dead letter, delayed events and a retention rule."""
     for number in range(3):
         await client.publish("jobs.new", b"%d" % number, key="job", message_id=f"job-{number}")
-    await client.publish_later("jobs.later", b"{}", delay_ms=DECADE_MS)
+    await client.publish_later("jobs.later", b"{}", delay=f"{DECADE_MS}ms")
     await client.publish_later("jobs.named", b"{}", at_ms=NAMED_MS)
     await client.request("retention.set", ["jobs.>", DECADE_MS, None, None])
     options = {"mode": "competing", "ordered": True}
@@ -293,8 +293,8 @@ async def make_job_options(client: TrioClient) -> None:
     """Format 12: create a queue with exponential backoff, and jobs with each timed option."""
     await client.queue("timed").define(backoff="2s", backoff_max="1h")
     for _ in range(2):
-        await client.submit("timed", "call", tenant="acme", rate="1/1d", expires_ms=DECADE_MS)
-    await client.submit("timed", "index", debounce="300d", deadline_ms=DECADE_MS)
+        await client.submit("timed", "call", tenant="acme", rate="1/1d", expires=f"{DECADE_MS}ms")
+    await client.submit("timed", "index", debounce="300d", deadline=f"{DECADE_MS}ms")
 
 
 async def make_job_definitions(client: TrioClient) -> None:

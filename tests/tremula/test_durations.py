@@ -16,7 +16,7 @@ from tests.harness.paths import ROOT
 from tremula.runtime.api.marks import MARK
 from tremula.values.units import format_timedeltas, in_ms
 
-# Other names are recognized by a twin that ends in `_ms`.
+# Other names are recognized by a neighbour that ends in `_ms`.
 DURATION_NAMES = re.compile(
     r"(\w+_)?(timeout|ttl|delay|grace|backoff|duration|expires|overlap|deadline|older_than)"
 )
@@ -72,10 +72,10 @@ def test_a_timedelta_means_the_same_as_its_string(build: Callable[[Any], object]
 def test_a_timedelta_is_rounded_up_and_cannot_be_negative() -> None:
     """Zero often has its own meaning, so nothing else becomes zero."""
     spans = [timedelta(microseconds=each) for each in (0, 1, 1_000, 1_001)]
-    assert [in_ms("ttl", span, None) for span in spans] == [0, 1, 1, 2]
+    assert [in_ms("ttl", span) for span in spans] == [0, 1, 1, 2]
     assert format_timedeltas(-spans[1]) == "-1ms"
     with pytest.raises(ValueError, match="ttl: a duration cannot be negative, got -0:00:05"):
-        in_ms("ttl", timedelta(seconds=-5), None)
+        in_ms("ttl", timedelta(seconds=-5))
 
 
 def test_a_node_gets_the_durations_of_a_client(tmp_path: Path) -> None:

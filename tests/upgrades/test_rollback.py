@@ -40,7 +40,7 @@ async def send_every_request(client: TrioClient) -> None:
     for row in sorted(REQUESTS.values(), key=lambda row: row.name.endswith((".remove", ".delete"))):
         if row.changes_state and row.kind is not Kind.INTERNAL and row.name not in NOT_SENT:
             with suppress(TremulaError):
-                await client.request(row.name, examples.get(row.name, []), timeout_ms=5_000)
+                await client.request(row.name, examples.get(row.name, []), timeout="5s")
             with suppress(TremulaError):
                 await client.request("veto.remove", ["size"])  # it would refuse later examples
 

@@ -356,10 +356,10 @@ class AsyncioClient(
         start_workflow = _submit_method(TrioClient.start_workflow)
         find_run = _submit_method(TrioClient.find_run)
 
-    def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> AsyncioLease:
+    def lease(self, ttl: Duration | None = None) -> AsyncioLease:
         """Return a lease that is granted, renewed and revoked by `async with`."""
         portal, client = self._resolve()
-        return AsyncioLease(self._lifetime, portal, client.lease(ttl, ttl_ms=ttl_ms))
+        return AsyncioLease(self._lifetime, portal, client.lease(ttl))
 
     def collection(
         self, space: Subspace | Key, indexes: Iterable[Index] = (), *, codec: Codec = json

@@ -339,10 +339,10 @@ class BlockingClient(
         start_workflow = _submit_method(TrioClient.start_workflow)
         find_run = _submit_method(TrioClient.find_run)
 
-    def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> BlockingLease:
+    def lease(self, ttl: Duration | None = None) -> BlockingLease:
         """Return a lease that is granted, renewed and revoked by `with`."""
         portal, client = self._resolve()
-        return BlockingLease(self._lifetime, portal, client.lease(ttl, ttl_ms=ttl_ms))
+        return BlockingLease(self._lifetime, portal, client.lease(ttl))
 
     def collection(
         self, space: Subspace | Key, indexes: Iterable[Index] = (), *, codec: Codec = json

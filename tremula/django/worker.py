@@ -163,7 +163,7 @@ class Worker:
                 raise
             # Another process of the project has the task, so a deployment is probably in progress.
             job.log.warning(f"{NO_TASK_NOTE}: {error}")
-            raise Snooze(delay_ms=UNKNOWN_NAME_DELAY_MS) from None
+            raise Snooze(delay=f"{UNKNOWN_NAME_DELAY_MS}ms") from None
 
     def _hand_over(self, job: JobContext, owner: TremulaBackend) -> None:
         """Pass on a task that was stored while its backend shared this queue."""

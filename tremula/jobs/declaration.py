@@ -9,7 +9,7 @@ the text of a rejection.
 """
 
 from collections.abc import Callable, Iterable
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypedDict, get_args
 
 from tremula.jobs.states import PRIORITIES
@@ -79,7 +79,7 @@ _TAGS: Final = Option(
 
 
 class Declared(NamedTuple):
-    """A job option. A request has it in the field `NAME_ms` if there is one, or else in `NAME`."""
+    """A job option. A request has a duration or a time in `NAME_ms`, and any other in `NAME`."""
 
     description: str
     check: Option | tuple[tuple[str, Option], ...]  # of that field, or of several integer fields
@@ -107,7 +107,6 @@ class JobOptions(TypedDict, total=False):
             also_overrides=("at", "debounce"),
         ),
     ]
-    delay_ms: int | None
     at: Annotated[
         datetime | str | None,
         Declared(
@@ -117,7 +116,6 @@ class JobOptions(TypedDict, total=False):
             also_overrides=("delay", "debounce"),
         ),
     ]
-    at_ms: int | None
     deadline: Annotated[
         Duration | None,
         Declared(
@@ -126,7 +124,6 @@ class JobOptions(TypedDict, total=False):
             since=12,
         ),
     ]
-    deadline_ms: int | None
     expires: Annotated[
         Duration | None,
         Declared(
@@ -135,7 +132,6 @@ class JobOptions(TypedDict, total=False):
             since=12,
         ),
     ]
-    expires_ms: int | None
     backoff_max: Annotated[
         Duration | None,
         Declared(
@@ -144,7 +140,6 @@ class JobOptions(TypedDict, total=False):
             since=12,
         ),
     ]
-    backoff_max_ms: int | None
     key: Annotated[
         str | None, Declared("Jobs with the same key run one at a time, in order.", _KEY)
     ]
@@ -187,7 +182,6 @@ class JobOptions(TypedDict, total=False):
             also_overrides=("delay", "at", "debounce_max"),
         ),
     ]
-    debounce_ms: int | None
     debounce_max: Annotated[
         Duration | None,
         Declared(
@@ -197,7 +191,6 @@ class JobOptions(TypedDict, total=False):
             needs_one_of=("debounce",),
         ),
     ]
-    debounce_max_ms: int | None
     unique_key: Annotated[
         str | None, Declared("Allow only one unfinished job with this key.", _KEY)
     ]
@@ -210,7 +203,6 @@ class JobOptions(TypedDict, total=False):
             field_description="How long after submission the `unique_key` stays taken.",
         ),
     ]
-    unique_ms: int | None  # the same in milliseconds; requires `unique_key`
     if_exists: Annotated[
         Literal["return", "refuse", "replace", "reschedule", "cancel"],
         Declared(
@@ -225,7 +217,6 @@ class JobOptions(TypedDict, total=False):
         Duration | None,
         Declared("Time limit for each attempt.", count(1, LEASE_MS_MAX), flag="time-limit"),
     ]
-    timeout_ms: int | None
     max_attempts: Annotated[
         int | None,
         Declared(
@@ -240,18 +231,14 @@ class JobOptions(TypedDict, total=False):
             also_overrides=("backoff_max",),
         ),
     ]
-    backoff_ms: Iterable[int] | None
     max_age: Annotated[
         Duration | None,
         Declared("Do not retry the job once it is this old.", count(1, JOB_KEEP_MS_MAX)),
     ]
-    max_age_ms: int | None
 
 
 DECLARED: Final[dict[str, Declared]] = {
-    name: get_args(hint)[1]
-    for name, hint in JobOptions.__annotations__.items()
-    if hasattr(hint, "__metadata__")
+    name: get_args(hint)[1] for name, hint in JobOptions.__annotations__.items()
 }
 OLDEST_FIRST: Final = sorted(DECLARED, key=lambda name: DECLARED[name].since)
 
@@ -261,10 +248,12 @@ def request_fields(name: str) -> dict[str, Option]:
     check = DECLARED[name].check
     if not isinstance(check, Option):
         return dict(check)
-    return {f"{name}_ms" if f"{name}_ms" in JobOptions.__annotations__ else name: check}
+    is_in_ms = not {timedelta, datetime}.isdisjoint(get_args(type_of(name)))
+    return {f"{name}_ms" if is_in_ms else name: check}
 
 
 def type_of(name: str) -> Any:
     """Return the Python type of an option, or of one of its fields."""
-    hint = JobOptions.__annotations__.get(name, int | None)
-    return get_args(hint)[0] if name in DECLARED else hint
+    if name in DECLARED:
+        return get_args(JobOptions.__annotations__[name])[0]
+    return Iterable[int] | None if name == "backoff_ms" else int | None

@@ -83,7 +83,7 @@ def parse_former_address(given: object, queue: str, name: str) -> tuple[str, str
 
 def parse_policy(options: Mapping[str, Any]) -> Policy:
     """Return the policy among job options. Raises TypeError or ValueError."""
-    given = {name: options[name] for name in options if name.removesuffix("_ms") in _POLICY_OPTIONS}
+    given = {name: options[name] for name in options if name in _POLICY_OPTIONS}
     parsed = parse_job_options(given, "", b"") or {}
     return Policy(
         timeout_ms=parsed.get("timeout_ms"),
@@ -130,7 +130,7 @@ class JobDefinition:
         """Return a copy whose submissions have other options, or go to another queue."""
         merged = merge_job_options(self.options, options)
         for name in _policy_names(self.options) - _policy_names(merged):
-            if name in options or f"{name}_ms" in options:
+            if name in options:
                 _warn_of_kept_option(self.name, name)
         overridden = self.overridden or self._defaults
         return replace(self, queue=queue or self.queue, options=merged, overridden=overridden)
@@ -187,7 +187,7 @@ class JobDefinition:
 
 def _policy_names(options: Mapping[str, Any]) -> set[str]:
     """Return the options in use that a worker applies. Either part of a backoff replaces both."""
-    names = {name.removesuffix("_ms") for name, value in options.items() if value is not None}
+    names = {name for name, value in options.items() if value is not None}
     if names & {"backoff", "backoff_max"}:
         names |= {"backoff", "backoff_max"}
     return names.intersection(_POLICY_OPTIONS)

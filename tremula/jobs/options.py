@@ -7,9 +7,12 @@ Keep the imports light: every program that submits a job loads this module.
 `parse_job_options` and `parse_queue_options` do that conversion. `check_default_options` does it
 for the options of a `@job` decorator, which may be incomplete without those of a submission.
 `merge_job_options` combines the two, before they are converted.
+
+The JSON body of an HTTP request may also have the converted forms, such as `delay_ms`.
+`parse_job_fields` and `parse_queue_fields` accept both.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final, TypedDict
 
@@ -39,16 +42,12 @@ class QueueOptions(TypedDict, total=False):
     """The options of a queue. None restores the default."""
 
     lease: Duration | None  # a worker that is silent for this long loses its job; default "30s"
-    lease_ms: int | None
     max_attempts: int | None  # the number of attempts of a job; default 5
     backoff: Duration | Iterable[Duration] | None  # the delays between attempts; the last repeats
-    backoff_ms: Iterable[int] | None
     backoff_max: Duration | None  # `backoff` doubles up to this, with jitter
-    backoff_max_ms: int | None
     concurrency: int | None  # how many jobs may run together; default 10,000
     rate: str | None  # a limit on starts, such as "100/1m"
     keep: Duration | None  # how long finished jobs are kept; default "1h"
-    keep_ms: int | None
     losses_max: int | None  # a job is dead after losing this many workers; default 3
 
 
@@ -76,13 +75,11 @@ def check_default_options(defaults: Mapping[str, Any]) -> dict[str, Any]:
 
     The result has the form of tremula/jobs/defaults.py. Raises ValueError.
     """
-    in_use = _names_in_use({**defaults, "unique_ms": None})  # that derives no key
+    in_use = _names_in_use(defaults)
     complete = {}
     parsed = {}
     for name, value in defaults.items():
-        needed = _NEEDS_ONE_OF.get(name.removesuffix("_ms"), set())
-        if name == "unique_ms":
-            needed = {"unique_key"}
+        needed = _NEEDS_ONE_OF.get(name, set())
         # This default needs an option that only a call will give. Parse it with a placeholder.
         if needed and not needed & in_use:
             companion = max(needed)  # `unique_key` suits every `if_exists`
@@ -105,7 +102,7 @@ def merge_job_options(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> 
 
     None removes only that default, and those that have no meaning without it.
     """
-    overridden = {name.removesuffix("_ms") for name in given}
+    overridden = set(given)
     chosen = _names_in_use(given)
     for name in chosen:
         overridden.update(_ALSO_OVERRIDES.get(name, ()))
@@ -114,20 +111,22 @@ def merge_job_options(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> 
     for name, needed in _NEEDS_ONE_OF.items():
         if needed & before and not needed & after:
             overridden.add(name)
-    kept = {name: defaults[name] for name in defaults if name.removesuffix("_ms") not in overridden}
+    kept = {name: defaults[name] for name in defaults if name not in overridden}
     return {**kept, **given}
 
 
 def _names_in_use(options: Mapping[str, Any]) -> set[str]:
-    return {
-        name.removesuffix("_ms")
-        for name, value in options.items()
-        if value is not None and value is not False
-    }
+    return {name for name, value in options.items() if value is not None and value is not False}
 
 
 def parse_job_options(given: Mapping[str, Any], name: str, payload: bytes) -> dict[str, Any] | None:
     """Validate and convert a job's options. Raises ValueError."""
+    _check_names(given, DECLARED)
+    return parse_job_fields(given, name, payload)
+
+
+def parse_job_fields(given: Mapping[str, Any], name: str, payload: bytes) -> dict[str, Any] | None:
+    """Like `parse_job_options`, for a JSON body."""
     given = {option: value for option, value in given.items() if value is not None}
     unique = format_timedeltas(given.get("unique"))  # a zero timedelta is false, unlike "0s"
     is_debounced = "debounce" in given or "debounce_ms" in given
@@ -149,6 +148,12 @@ def parse_job_options(given: Mapping[str, Any], name: str, payload: bytes) -> di
 
 def parse_queue_options(given: Mapping[str, Any]) -> dict[str, Any]:
     """Validate and convert a queue's options. None means the default."""
+    _check_names(given, QueueOptions.__annotations__)
+    return parse_queue_fields(given)
+
+
+def parse_queue_fields(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Like `parse_queue_options`, for a JSON body."""
     given = dict(given)
     if "rate" in given:
         given |= _rate(given.pop("rate"))
@@ -168,25 +173,32 @@ def as_json(value: object) -> str:
     return zoned_json.dumps(value)
 
 
+def _check_names(given: Iterable[str], known: Collection[str]) -> None:
+    for name in given:
+        if name not in known:
+            hint = did_you_mean(name, known) or f"; there are {', '.join(known)}"
+            raise ValueError(f'there is no option "{name}"{hint}')
+
+
 def _checked(given: dict[str, Any], known: Mapping[str, Option]) -> dict[str, Any]:
     options: dict[str, Any] = {}
     for name, value in given.items():
         if name in _LISTS and not isinstance(value, Iterable | Duration | None):
             raise ValueError(f"{name}: expected {_LISTS[name]}, got {value!r}")
+        if value is not None and given.get(f"{name}_ms") is not None:
+            raise ValueError(f"pass either {name} or {name}_ms, not both")
         if name == "backoff":
             options["backoff_ms"] = None if value is None else backoff_in_ms(value)
-        elif name in ("delay", "delay_ms") and "delay_ms" in known:
-            options["delay_ms"] = delay_in_ms("delay", given.get("delay"), given.get("delay_ms"))
+        elif name == "delay" and "delay_ms" in known:
+            options["delay_ms"] = delay_in_ms(name, value)
         elif f"{name}_ms" in known:
-            options[f"{name}_ms"] = in_ms(name, value, given.get(f"{name}_ms"))
+            options[f"{name}_ms"] = in_ms(name, value)
         elif name in ("backoff_ms", "tags") and value is not None:
             options[name] = [value] if isinstance(value, str) else list(value)
         elif name in known:
             options[name] = value
         else:
-            names = [each.removesuffix("_ms") for each in known]
-            hint = did_you_mean(name, names) or f"; there are {', '.join(names)}"
-            raise ValueError(f'there is no option "{name}"{hint}')
+            _check_names([name], [each.removesuffix("_ms") for each in known])
     for name, value in options.items():
         _check_duration(name, value, known.get(name))
     if problem := validate_options(options, known):

@@ -90,13 +90,13 @@ def _timing(schedule: Schedule, default_zone: str) -> dict[str, Any]:
     when = schedule.when
     timing: dict[str, Any] = {
         "zone": str(schedule.zone or default_zone),
-        "jitter_ms": in_ms("jitter", schedule.jitter, None),
+        "jitter_ms": in_ms("jitter", schedule.jitter),
         "excluded": sorted(map(str, schedule.excluded)),
     }
     if isinstance(when, str) and (when.startswith("@") or len(when.split()) == _CRON_FIELDS):
         return {"cron": when, **timing}
     try:
-        return {"every_ms": in_ms("when", when, None), **timing}
+        return {"every_ms": in_ms("when", when), **timing}
     except TypeError, ValueError:
         expected = 'a cron expression like "30 2 * * *", or an interval like "10m"'
         raise ValueError(f"expected {expected}, got {when!r}") from None

@@ -27,20 +27,20 @@ class ProjectKeep(NamedTuple):
 
 def parse_keep(keep: Duration | None, name: str = "keep") -> int | None:
     """Return a duration in milliseconds. Raises TypeError or ValueError."""
-    keep_ms = in_ms(name, keep, None)
+    keep_ms = in_ms(name, keep)
     if keep_ms is not None and not 0 <= keep_ms <= JOB_KEEP_MS_MAX:
         raise ValueError(f"{name}: expected at most {format_duration(JOB_KEEP_MS_MAX)}")
     return keep_ms
 
 
 def with_window(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Complete the options and `headers` of a run with an id."""
+    """Complete the options and `headers` of a run with an id. Only JSON has `unique_ms`."""
     if not {"unique", "unique_ms"} & options.keys():
         return {**options, "unique": RUN_WINDOW}
     unique = options.get("unique")
     window = None if isinstance(unique, bool) else unique
     with suppress(ValueError):  # the submission reports it
-        if in_ms("unique", window, options.get("unique_ms")) == _RUN_WINDOW_MS:
+        if _RUN_WINDOW_MS in (in_ms("unique", window), options.get("unique_ms")):
             headers = {**(options.get("headers") or {}), WINDOW_HEADER: RUN_WINDOW}
             return {**options, "headers": headers}
     return dict(options)

@@ -106,7 +106,9 @@ class OutboxIdentity:
 
     def adopt_as_move(self) -> None:
         """Continue the original's work. From now on, the original counts as the copy."""
-        lock = self.election.campaign(self.candidate("adopt"), ttl_ms=TTL_MS, timeout_ms=2 * TTL_MS)
+        lock = self.election.campaign(
+            self.candidate("adopt"), ttl=f"{TTL_MS}ms", timeout=f"{2 * TTL_MS}ms"
+        )
         try:
             with lock as held:
                 self.take_new_name(held, _record(self.name, _RETIRED))

@@ -123,7 +123,7 @@ class Relay:
         key = f"{key_prefix(table.name())}/check"
         try:
             self._client.get(key, timeout="2s")
-            if held := self._client.lock(key, ttl_ms=TTL_MS).try_acquire():
+            if held := self._client.lock(key, ttl=f"{TTL_MS}ms").try_acquire():
                 held.release()
             OutboxIdentity(self._client, table).refuse_copy()
         except (Forbidden, Unauthorized) as error:
@@ -154,7 +154,7 @@ class Relay:
                 raise OutboxError(f"{table.database.label} is read-only; connect to the primary")
             table.refuse_hidden_rows()
             candidate = identity.candidate(f"process {os.getpid()} on {socket.gethostname()}")
-            held = identity.election.campaign(candidate, ttl_ms=TTL_MS).try_acquire()
+            held = identity.election.campaign(candidate, ttl=f"{TTL_MS}ms").try_acquire()
             if held is None:
                 self._stand_by(table, identity, once)
                 if once and not table.status().backlog:

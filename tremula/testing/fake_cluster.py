@@ -316,7 +316,7 @@ def _names_of(function: Any) -> Pattern:
 def _duration_ms(duration: object) -> int:
     if not isinstance(duration, Duration):
         raise TypeError(f"advance: expected {EXPECTED_DURATION}, got {duration!r}")
-    return in_ms("advance", duration, None) or 0
+    return in_ms("advance", duration) or 0
 
 
 def _is_asyncio_running() -> bool:

@@ -113,7 +113,7 @@ def policies_of(functions: Sequence[Any]) -> list[HookPolicy]:
 
 
 def _duration_ms(options: dict[str, Any], name: str) -> int | None:
-    return in_ms(name, options.get(name), None)
+    return in_ms(name, options.get(name))
 
 
 def _validate(

@@ -1,7 +1,7 @@
 """Parse and format human-readable durations and sizes: `500ms`, `90s`, `1.5h`, `1h30m`, `7d`."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final, Literal
 
@@ -61,17 +61,10 @@ def parse_seconds(value: str | float) -> float:
     return seconds
 
 
-def in_ms(
-    name: str, duration: Duration | Literal[0] | None, milliseconds: int | None
-) -> int | None:
-    """Return the milliseconds of an argument given as a duration or as its numeric `_ms` form.
-
-    Raises ValueError if both are given or the duration is invalid.
-    """
+def in_ms(name: str, duration: Duration | Literal[0] | None) -> int | None:
+    """Return the milliseconds of the argument `name`. Raises ValueError if it is invalid."""
     if duration is None:
-        return milliseconds
-    if milliseconds is not None:
-        raise ValueError(f"pass either {name} or {name}_ms, not both")
+        return None
     if isinstance(duration, timedelta):
         if duration < timedelta(0):
             raise ValueError(f"{name}: a duration cannot be negative, got -{-duration}")
@@ -79,29 +72,40 @@ def in_ms(
     if duration in (0, "0") and duration is not False:  # zero needs no unit
         return 0
     if not isinstance(duration, str):
-        raise ValueError(
-            f"{name}: expected {EXPECTED_DURATION}, got {duration!r}; {name}_ms takes a number"
-        )
+        raise ValueError(f"{name}: expected {EXPECTED_DURATION}, got {duration!r}")
     try:
         return parse_duration(duration)
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
 
 
-def delay_in_ms(name: str, delay: Duration | None, milliseconds: int | None) -> int | None:
+def delay_in_ms(name: str, delay: Duration | None) -> int | None:
     """Like `in_ms`, for the time until something is due. That is zero once it has passed."""
-    if isinstance(milliseconds, int) and milliseconds < 0:
-        milliseconds = 0
     if isinstance(delay, timedelta):
         delay = max(delay, timedelta(0))
     elif isinstance(delay, str) and delay.startswith("-") and _DURATION.fullmatch(delay[1:]):
         delay = timedelta(0)
-    return in_ms(name, delay, milliseconds)
+    return in_ms(name, delay)
 
 
 def as_duration(ms: int | None) -> Duration | None:
     """Return milliseconds in the form that the client's arguments take."""
     return None if ms is None else f"{ms}ms"
+
+
+def as_keywords(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace each field `NAME_ms` with the client's keyword `NAME`.
+
+    Raises ValueError if both have a value.
+    """
+    keywords = {name: value for name, value in fields.items() if not name.endswith("_ms")}
+    for field, ms in fields.items():
+        if ms is None or (name := field.removesuffix("_ms")) == field:
+            continue
+        if keywords.get(name) is not None:
+            raise ValueError(f"pass either {name} or {field}, not both")
+        keywords[name] = [*map(as_duration, ms)] if isinstance(ms, list) else as_duration(ms)
+    return keywords
 
 
 def _rounded_up_ms(duration: timedelta) -> int:
@@ -113,13 +117,13 @@ def _rounded_up_ms(duration: timedelta) -> int:
 def backoff_in_ms(backoff: Duration | Iterable[Duration]) -> list[int]:
     """Return the milliseconds of one delay or of several. Raises ValueError."""
     delays = [backoff] if isinstance(backoff, Duration) else backoff
-    return [in_ms("backoff", delay, None) or 0 for delay in delays]
+    return [in_ms("backoff", delay) or 0 for delay in delays]
 
 
 def in_seconds(duration: float | Duration) -> float:
     """Return the seconds of a duration, which may be a number of seconds. Raises ValueError."""
     if isinstance(duration, Duration):
-        return (in_ms("duration", duration, None) or 0) / 1_000
+        return (in_ms("duration", duration) or 0) / 1_000
     return duration
 
 

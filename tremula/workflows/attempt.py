@@ -31,6 +31,7 @@ from tremula.runtime.api.context import Usage
 from tremula.runtime.api.exceptions import Refused, Snooze
 from tremula.runtime.calls.logs import CURRENT
 from tremula.runtime.tasks.span_relay import Relay
+from tremula.values.units import as_duration
 from tremula.workflows.left_steps import LeftSteps
 from tremula.workflows.runtimes.base import Runtime
 from tremula.workflows.types import Suspended
@@ -97,12 +98,12 @@ class RunAttempt:
 
     def suspend(self) -> Suspended:
         """Release the run until one of its entries stops waiting."""
-        return self.stop(Snooze(delay_ms=REDELIVERY_DELAY_MS_MAX))
+        return self.stop(Snooze(delay=f"{REDELIVERY_DELAY_MS_MAX}ms"))
 
     def postpone(self, reason: str, delay_ms: int = POSTPONE_MS) -> Suspended:
         """Release the run because of a temporary condition. The attempt does not count."""
         log.warning("run %d of queue %s is postponed: %s", self.job_id, self.queue, reason)
-        return self.stop(Snooze(delay_ms=delay_ms))
+        return self.stop(Snooze(delay=as_duration(delay_ms)))
 
     def warn(self, text: str) -> None:
         """Log a warning that belongs to no entry, once in this attempt."""

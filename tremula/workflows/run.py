@@ -447,6 +447,6 @@ def _id_of(journal: Journal, name: str) -> Any:
 
 def _ms(duration: Duration) -> int | None:
     if isinstance(duration, timedelta):
-        return delay_in_ms("duration", duration, None)
+        return delay_in_ms("duration", duration)
     # As text, because the error for a number suggests an option that runs do not have.
-    return delay_in_ms("duration", str(duration), None)
+    return delay_in_ms("duration", str(duration))

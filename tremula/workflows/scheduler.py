@@ -15,6 +15,7 @@ import outcome
 
 from tremula.runtime.api.exceptions import Snooze
 from tremula.runtime.tasks.coroutines import finish
+from tremula.values.units import as_duration
 from tremula.workflows import deploys
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.cancellation import Cancellation
@@ -127,7 +128,7 @@ class Scheduler:
     async def _release(self) -> Suspended:
         """End the attempt without counting it. A replay continues the run."""
         await self._journal.send_notes(with_receipts=True)
-        return self._attempt.stop(Snooze(delay_ms=self._attempt.release_delay_ms))
+        return self._attempt.stop(Snooze(delay=as_duration(self._attempt.release_delay_ms)))
 
     async def _suspend(self, waiting: list[JournaledCall]) -> Suspended:
         journal = self._journal

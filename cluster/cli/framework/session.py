@@ -29,6 +29,7 @@ from tremula.client.connection import environment
 from tremula.errors import unwrap_single
 from tremula.runtime.tasks import tracing
 from tremula.values.traceparent import normalized
+from tremula.values.units import as_duration
 
 Endpoints = Annotated[
     str | None,
@@ -119,7 +120,7 @@ class Cli:
     ) -> AbstractAsyncContextManager[TrioClient]:
         """Open a client for the cluster, or for the given nodes."""
         timeout_ms = int((timeout_s or self.timeout_s) * 1000)
-        options = replace(self.options, timeout_ms=timeout_ms)
+        options = replace(self.options, timeout=as_duration(timeout_ms))
         return open_trio_client(endpoints or self.endpoints, tls=self.tls, options=options)
 
     async def request(self, name: str, args: Sequence[Any] = ()) -> Any:

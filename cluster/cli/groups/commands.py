@@ -14,6 +14,7 @@ from cluster.cli.framework.start_position import START_HELP, Count, Start, parse
 from hooks.configuration.definition import handler_of
 from tremula.events.topics import validate_name
 from tremula.limits.events import PARTITIONS_MAX
+from tremula.values.units import as_duration
 
 COLUMNS = (
     "group", "mode", "pattern", "members", "lag", "in_hand", "completed", "dead_letters", "paused",
@@ -101,10 +102,10 @@ async def _create(
             partitions=partitions,
             version=version,
             protected=False if unprotected else None,
-            cooldown_ms=cooldown_ms,
-            lease_ms=lease_ms,
+            cooldown=as_duration(cooldown_ms),
+            lease=as_duration(lease_ms),
             max_deliveries=max_deliveries,
-            backoff_ms=backoff_ms,
+            backoff=None if backoff_ms is None else [f"{ms}ms" for ms in backoff_ms],
             max_in_flight=max_in_flight,
             ordered=True if ordered else None,
         )

@@ -40,6 +40,7 @@ from hooks.routing import RoutingVerdict
 from tremula.client import TrioClient
 from tremula.errors import TremulaError
 from tremula.events.topics import did_you_mean
+from tremula.values.units import as_duration
 
 SHOWN_DEFAULT = 20
 RUN_TIMEOUT_MS = 60_000  # an attempt may take as long as its handler's timeout
@@ -91,7 +92,7 @@ async def _test(
                 run=run,
                 policy=policy,
                 limit=limit,
-                timeout_ms=max(int(cli.timeout_s * 1000), RUN_TIMEOUT_MS if run else 0),
+                timeout=as_duration(max(int(cli.timeout_s * 1000), RUN_TIMEOUT_MS if run else 0)),
             )
             total |= {"node": page["node"], "from": first, "to": page["to"]}
             last = page["to"]

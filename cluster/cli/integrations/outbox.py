@@ -15,6 +15,7 @@ from cluster.cli.framework.session import Cli
 from tremula.client.api.jobs.stop_signals import on_stop_signal
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.outbox import OutboxError, Relay, Table, schema
+from tremula.values.units import as_duration
 
 Url = Annotated[
     str,
@@ -112,7 +113,7 @@ def _retry(
 
 
 def _open_client(cli: Cli) -> BlockingClient:
-    options = replace(cli.options, timeout_ms=int(cli.timeout_s * 1000))
+    options = replace(cli.options, timeout=as_duration(int(cli.timeout_s * 1000)))
     return open_client(cli.endpoints, tls=cli.tls, options=options)
 
 

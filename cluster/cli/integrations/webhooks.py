@@ -27,6 +27,7 @@ from tremula.client.api.admin.webhook_changes import TABLES
 from tremula.errors import TremulaError
 from tremula.values.encoding import NotText, decode_secret
 from tremula.values.timestamps import quote_with_cause
+from tremula.values.units import as_duration
 
 COLUMNS: Final = (
     "webhook",
@@ -335,7 +336,7 @@ async def _rotate(
     """Generate a new signing secret and print it once."""
     secret = None if secret_from is None else _read_secret_file(secret_from)
     async with cli.client() as client:
-        created = await client.webhooks.rotate(webhook, overlap_ms=overlap, secret=secret)
+        created = await client.webhooks.rotate(webhook, overlap=as_duration(overlap), secret=secret)
     _print_secret(cli, created)
 
 

@@ -37,7 +37,7 @@ from tremula.jobs.states import NAMES, PRIORITIES
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import JOBS_CHANGED_MAX
 from tremula.values import exact_json
-from tremula.values.units import format_duration
+from tremula.values.units import as_duration, as_keywords, format_duration
 
 COLUMNS = (
     "id", "name", "state", "attempt", "priority", "submitted", "starts", "key", "tenant",
@@ -118,6 +118,7 @@ async def submit_job(
     async with cli.writer(break_glass) as client:
         if not cli.out.as_json and await has_grant(client, Need("jobs.read", queue)):
             await _warn_of_similar_queue(cli, client, queue)
+        options = as_keywords(options)
         job = await client.submit(queue, name, data, content_type=content_type_of(data), **options)
         fields = {"queue": queue, "id": job.id, "new": job.is_new}
         if wait:
@@ -258,7 +259,7 @@ async def _wait_for_result(
     timeout_ms = int(cli.timeout_s * 1000)
     while True:
         try:
-            return await job.wait(timeout_ms=timeout_ms)
+            return await job.wait(timeout=as_duration(timeout_ms))
         except JobFailed:
             raise
         except TremulaError as error:
@@ -306,7 +307,9 @@ async def cancel_jobs(
 
     async def cancel(part: list[int]) -> int:
         await leftovers.read(part)
-        return await client.queue(queue).cancel(part, grace_ms=grace_ms, children=children)
+        return await client.queue(queue).cancel(
+            part, grace=as_duration(grace_ms), children=children
+        )
 
     done = await _change_in_batches(cli, ids, cancel)
     leftovers.print_cancel(cli.out, done, children=children, is_forced=grace_ms == 0)
@@ -361,7 +364,7 @@ async def _move(
 ) -> None:
     """Change the priority or start time of waiting jobs, or move waiting and dead jobs to another
     queue."""
-    given = {"priority": _parse_priority(priority), "delay_ms": delay_ms}
+    given = {"priority": _parse_priority(priority), "delay": as_duration(delay_ms)}
     changes: Any = {change: value for change, value in given.items() if value is not None}
     if not changes and to is None:
         raise typer.BadParameter("specify --priority, --delay or --to")

@@ -53,7 +53,9 @@ class Leftovers:
         with suppress(Overloaded, Timeout):
             for first in range(0, len(ids), JOBS_CHANGED_MAX):
                 part = ids[first : first + JOBS_CHANGED_MAX]
-                found = await self._client.queue(self._queue).preview(part, timeout_ms=TIMEOUT_MS)
+                found = await self._client.queue(self._queue).preview(
+                    part, timeout=f"{TIMEOUT_MS}ms"
+                )
                 below = found["continuing"]
                 for state, each in found["states"].items():
                     self._states.setdefault(state, []).extend(each)

@@ -14,6 +14,7 @@ from cluster.core.system.terminal import count_of
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import QUEUE_OPTIONS
 from tremula.limits.events import JOBS_CHANGED_MAX
+from tremula.values.units import as_keywords
 
 COLUMNS = (
     "queue", "waiting", "running", "dead", "ended", "workers", "paused", "claimed", "size",
@@ -79,7 +80,7 @@ async def _set(
         "concurrency": concurrency, "rate": rate, "keep_ms": keep_ms, "losses_max": losses_max,
         "backoff_max_ms": backoff_max_ms,
     }  # fmt: skip
-    options: Any = {name: value for name, value in given.items() if value is not None}
+    options: Any = {name: value for name, value in as_keywords(given).items() if value is not None}
     if rate == "none":
         options["rate"] = None
     for name in reset or ():

@@ -32,6 +32,7 @@ from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.processes.process_tree import GRACE_S, describe_status
 from tremula.runtime.tasks import tracing
 from tremula.values import exact_json
+from tremula.values.units import as_duration
 
 
 async def _work(
@@ -89,7 +90,7 @@ async def _run(cli: Cli, command: list[str], context: JobContext) -> object:
         {"id": job.id, "name": job.name, "attempt": job.attempt, "status": status},
     )
     if status == commands.POSTPONE_EXIT_CODE:
-        raise Snooze(delay_ms=commands.delay_ms(running.last_line))
+        raise Snooze(delay=as_duration(commands.delay_ms(running.last_line)))
     if status != 0:
         why = f": {running.last_line}" if running.last_line else ""
         return Failed(error_text(describe_status(status) + why))

@@ -26,6 +26,7 @@ from tremula.client.api.locks.held_lock import TrioHeldLock
 from tremula.errors import LockLost, TremulaError
 from tremula.limits.keys import LOCK_DELAY_MS
 from tremula.values.lease_ids import format_lease_id
+from tremula.values.units import as_duration
 
 _GRACE_SHARE: Final = 0.75  # of the margin, between SIGTERM and SIGKILL after a loss
 
@@ -71,7 +72,10 @@ async def _lock(
     def make_lock(client: TrioClient) -> Lock:
         make = client.lock if limit is None else partial(client.semaphore, limit=limit)
         return make(
-            name, value=_value(value), ttl_ms=ttl_ms, timeout_ms=0 if is_try else timeout_ms
+            name,
+            value=_value(value),
+            ttl=as_duration(ttl_ms),
+            timeout=0 if is_try else as_duration(timeout_ms),
         )
 
     await _hold(cli, make_lock, command)
@@ -98,7 +102,9 @@ async def _elect(
 
     def campaign(client: TrioClient) -> Lock:
         wait_ms = 0 if is_try else timeout_ms
-        return client.election(name).campaign(_value(value), ttl_ms=ttl_ms, timeout_ms=wait_ms)
+        return client.election(name).campaign(
+            _value(value), ttl=as_duration(ttl_ms), timeout=as_duration(wait_ms)
+        )
 
     if not observe:
         await _hold(cli, campaign, command)

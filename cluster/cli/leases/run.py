@@ -143,7 +143,7 @@ class _Registration:
         client = self._client
         while True:
             # Check three times per TTL.
-            await trio.sleep(ttl_of(None, self._ttl_ms) / 3_000)
+            await trio.sleep(ttl_of(as_duration(self._ttl_ms)) / 3_000)
             if (lease_id := self._lease_id) is None or not self._has_registered:
                 continue
             try:

@@ -28,6 +28,7 @@ from cluster.features.support.allow_list import safe_finding, safe_setting
 from cluster.features.support.diagnosis import cluster_findings, find_lost_quorum
 from tremula.errors import TremulaError
 from tremula.net.address import Address, parse_address
+from tremula.values.units import as_duration
 from tremula.version import VERSION
 
 
@@ -119,7 +120,7 @@ async def _query(cli: Cli, node: _Node) -> None:
     probe_ms = int(min(PROBE_TIMEOUT_S, cli.timeout_s) * 1000)
     async with cli.client([node.endpoint]) as client:
         try:
-            node.status = await client.status(timeout_ms=probe_ms)
+            node.status = await client.status(timeout=as_duration(probe_ms))
             try:
                 node.report = await client.request("support.report")
             except TremulaError as error:  # a caller who may only observe

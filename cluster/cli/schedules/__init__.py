@@ -29,7 +29,7 @@ from tremula.errors import Rejected, TremulaError
 from tremula.events.topics import did_you_mean
 from tremula.jobs.options import JobOptions, split_target
 from tremula.values.timestamps import quote_with_cause
-from tremula.values.units import format_duration
+from tremula.values.units import as_duration, format_duration
 
 SLOTS_SHOWN: int = 5
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Schedule name.")]
@@ -113,7 +113,7 @@ async def _add(
             when,
             effect,
             zone=zone,
-            jitter_ms=jitter,
+            jitter=as_duration(jitter),
             excluded=excluded or [],
             times=times,
             missed=missed,
@@ -269,7 +269,7 @@ def _job_option(text: str) -> tuple[str, object]:
         return name, value.split(",")
     if (name, value) == ("unique", "true"):
         return name, True
-    is_numeric = name in ("priority", "concurrency", "max_attempts") or name.endswith("_ms")
+    is_numeric = name in ("priority", "concurrency", "max_attempts")
     return name, int(value) if is_numeric and value.removeprefix("-").isdecimal() else value
 
 

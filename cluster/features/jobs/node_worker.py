@@ -56,13 +56,12 @@ class LocalRequests(Requesting):
         args: Sequence[Any] = (),
         *,
         timeout: Duration | None = None,
-        timeout_ms: int | None = None,
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
         """Return the result of a request, or raise its error.
 
-        The timeouts are ignored, because the local client's own is long enough. `identity` is the
+        The timeout is ignored, because the local client's own is long enough. `identity` is the
         session and the sequence number by which the cluster recognizes a repeated fetch.
         """
         # Keep the order that a connection has, or a job's outcome could overtake its log.

@@ -38,6 +38,7 @@ from tremula.errors import (
     TremulaError,
     Unauthorized,
 )
+from tremula.values.units import as_duration
 
 type Certificate = tuple[str, str] | None
 """The name and the key id of a caller's certificate, which the gateway has verified."""
@@ -115,7 +116,7 @@ class GatewayCaller:
         Return None if no node can respond now, because a stream waits for one.
         """
         try:
-            return await self.client.request(name, arguments, timeout_ms=VERIFY_TIMEOUT_MS)
+            return await self.client.request(name, arguments, timeout=f"{VERIFY_TIMEOUT_MS}ms")
         except Unauthorized, Forbidden, Malformed, LimitExceeded, HistoryChanged:
             raise
         except TremulaError:
@@ -245,7 +246,7 @@ class Callers:
         is_known = key in self._known_tickets
         timeout_ms = KNOWN_TICKET_TIMEOUT_MS if is_known else VERIFY_TIMEOUT_MS
         try:
-            await shared.client.request("ticket.check", [ticket], timeout_ms=timeout_ms)
+            await shared.client.request("ticket.check", [ticket], timeout=as_duration(timeout_ms))
         except Unauthorized:
             if not shared.is_evicted:
                 self._known_tickets.pop(key, None)
@@ -338,7 +339,7 @@ class Callers:
         client = await asyncio.to_thread(self._open, token, **options)
         caller = GatewayCaller(key, token, client)
         try:
-            await client.request("ping", timeout_ms=VERIFY_TIMEOUT_MS)
+            await client.request("ping", timeout=f"{VERIFY_TIMEOUT_MS}ms")
             if not is_viewer:
                 await self._wait_for_capacity(is_ticket=caller.is_ticket)
         except Unauthorized as error:

@@ -58,7 +58,6 @@ class SameThreadClient(AsyncioClient):
         args: Sequence[Any] = (),
         *,
         timeout: Duration | None = None,
-        timeout_ms: int | None = None,
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
@@ -71,7 +70,7 @@ class SameThreadClient(AsyncioClient):
                 future.set_result(result)
 
         client = self._client()
-        timeout_ms = in_ms("timeout", timeout, timeout_ms)
+        timeout_ms = in_ms("timeout", timeout)
         client.request_nowait(
             name, list(args), done, timeout_ms=timeout_ms, trace=trace, identity=identity
         )

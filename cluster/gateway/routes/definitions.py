@@ -25,7 +25,7 @@ def _job_arguments(fields: dict[str, Any]) -> list[Any]:
     payload = b"" if fields.get("payload") is None else bytes_of(fields, "payload")
     given = {option: value for option, value in fields.items() if option not in _CONTENT}
     try:
-        options = job_options.parse_job_options(given, name, payload)
+        options = job_options.parse_job_fields(given, name, payload)
     except ValueError as error:
         raise Malformed(str(error)) from None
     content_type = fields.get("content_type") or (None if is_text else JSON)
@@ -35,7 +35,7 @@ def _job_arguments(fields: dict[str, Any]) -> list[Any]:
 async def define_queue(call: RouteCall) -> Response:
     """`PUT /queues/QUEUE`: change only the given options, such as `{"rate": "100/1m"}`."""
     try:
-        options = await call.decode(job_options.parse_queue_options, call.fields)
+        options = await call.decode(job_options.parse_queue_fields, call.fields)
     except ValueError as error:
         raise Malformed(str(error)) from None
     await call.send_request("queue.define", call.path["queue"], options)

@@ -68,7 +68,7 @@ async def _change(
     fields = {}
     # A busy node must not prevent the change.
     with suppress(Overloaded, Timeout):
-        preview = await call.client.request("job.preview", arguments[:2], timeout_ms=TIMEOUT_MS)
+        preview = await call.client.request("job.preview", arguments[:2], timeout=f"{TIMEOUT_MS}ms")
         fields = explain(preview)
     count = await call.send_request(name, *arguments)
     return json_response({counted: count, **await call.keep_for_retries(fields)})

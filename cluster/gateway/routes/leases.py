@@ -10,18 +10,17 @@ from cluster.gateway.requests.route_call import PREFIX, RouteCall, json_response
 from tremula.client.api.effects import lease_id
 from tremula.client.api.leases.lease import unknown_lease
 from tremula.client.api.leases.requests import ttl_of
+from tremula.protocol import raises_malformed
 from tremula.values.lease_ids import format_lease_id
-from tremula.values.units import as_duration
+from tremula.values.units import as_keywords
 
 
 async def grant(call: RouteCall) -> Response:
     """`POST /leases`: `{"ttl": "10s"}`."""
-    ttl_ms = ttl_of(call.fields.get("ttl"), call.fields.get("ttl_ms"))
-    name = format_lease_id(
-        await call.client.leases.grant(ttl=as_duration(ttl_ms), id=call.fields.get("id"))
-    )
+    ttl = raises_malformed(as_keywords)(call.fields).get("ttl")
+    name = format_lease_id(await call.client.leases.grant(ttl, id=call.fields.get("id")))
     headers = {"Location": f"{forwarded_prefix(call.request)}{PREFIX}/leases/{name}"}
-    return json_response({"id": name, "ttl_ms": ttl_ms}, headers, HTTPStatus.CREATED)
+    return json_response({"id": name, "ttl_ms": ttl_of(ttl)}, headers, HTTPStatus.CREATED)
 
 
 async def renew(call: RouteCall) -> Response:

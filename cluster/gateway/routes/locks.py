@@ -17,18 +17,17 @@ from tremula.client.api.effects import lease_id
 from tremula.client.api.locks import Contender, LockOptions
 from tremula.client.facades.asyncio_coordination import AsyncioHeldLock, AsyncioLock
 from tremula.errors import Malformed, Stopping, partly_applied_if
+from tremula.protocol import raises_malformed
 from tremula.values.lease_ids import format_lease_id
+from tremula.values.units import as_keywords
 
 
 async def acquire(call: RouteCall) -> Response:
     """`POST /locks/NAME`. The gateway renews the lease while it waits; then the caller must."""
     name, fields = call.path["name"], call.fields
     value = bytes_of(fields, "value") if "value" in fields else b""
-    options = LockOptions(
-        ttl=fields.get("ttl"),
-        ttl_ms=fields.get("ttl_ms"),
-        timeout_ms=(fields.get("wait") or 0) * 1_000,
-    )
+    ttl, wait_s = raises_malformed(as_keywords)(fields).get("ttl"), fields.get("wait") or 0
+    options = LockOptions(ttl=ttl, timeout=f"{wait_s}s")
     if fields.get("limit") is not None:
         if fields.get("election"):
             raise Malformed("an election has one leader: give either limit or election")
@@ -37,10 +36,10 @@ async def acquire(call: RouteCall) -> Response:
         lock = call.client.election(name).campaign(value, **options)
     else:
         lock = call.client.lock(name, value=value, **options)
-    held = await (_wait(call, lock) if options["timeout_ms"] else lock.acquire())
+    held = await (_wait(call, lock) if wait_s else lock.acquire())
     with partly_applied_if(True):  # it is held until its lease expires
         await held.detach()
-        if options["timeout_ms"]:  # The caller gets the whole TTL.
+        if wait_s:  # The caller gets the whole TTL.
             await call.send_request("lease.renew", [held.lease])
     return json_response(
         {"key": held.key, "token": held.token, "lease": format_lease_id(held.lease)}

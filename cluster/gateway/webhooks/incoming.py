@@ -163,7 +163,7 @@ class Receiver:
     ) -> Response:
         """Publish the delivery as a request, and return the reply to the sender."""
         until = self._monotonic_s() + (reply_timeout_ms + REPLY_MARGIN_MS) / 1000
-        make = partial(emit, reply_within_ms=reply_timeout_ms)
+        make = partial(emit, reply_within=as_duration(reply_timeout_ms))
         published = await self._publish(client, delivery, make, reply_timeout_ms)
         payload = published.reply
         if payload is None:

@@ -55,7 +55,7 @@ async def test_explain_and_wait_work_on_every_node_after_a_kill(tmp_path: Path) 
         async with cluster.client(others[0]) as node_client:
             for number in range(10):
                 written = await node_client.put(f"k{number}", b"")
-                assert (await node_client.wait_handled("quick", written, timeout_ms=20_000)).is_done
+                assert (await node_client.wait_handled("quick", written, timeout="20s")).is_done
 
 
 async def until_members(client: TrioClient, handler: str, count: int) -> None:

@@ -285,7 +285,7 @@ def test_invalid_options_are_refused(options: dict[str, Any], message: str) -> N
 def test_a_call_overrides_the_defaults_that_conflict_with_it() -> None:
     """Others stay."""
     defaults = {"debounce": "1s", "timeout": "1s", "backoff_max": "1m", "tenant": "t"}
-    given = {"delay": "0s", "timeout_ms": 5, "backoff": ["1s", "2s"]}
+    given = {"delay": "0s", "timeout": "5ms", "backoff": ["1s", "2s"]}
     assert merge_job_options(defaults, given) == {"tenant": "t", **given}
 
 

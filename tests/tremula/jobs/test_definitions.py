@@ -94,7 +94,7 @@ def test_a_workflow_that_is_used_like_a_job() -> None:
         ({"rate": "bad"}, False),
         ({"if_exists": "bad"}, False),
         ({"debounce": "1s", "delay": "1s"}, False),
-        ({"if_exists": "cancel", "unique_ms": 5, "rate_key": "k", "debounce_max": "1s"}, True),
+        ({"if_exists": "cancel", "rate_key": "k", "debounce_max": "1s"}, True),
     ],
 )
 def test_options_are_checked_at_the_definition(options: Any, is_valid: bool, caplog: Any) -> None:

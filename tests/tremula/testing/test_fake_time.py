@@ -3,6 +3,7 @@
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -262,7 +263,7 @@ def test_an_absolute_time_keeps_the_order(fake_cluster: FakeCluster) -> None:
         at_ms = int(time.time() * 1000) + 60_000
         for number in range(3):
             client.publish_later("t", number, at_ms=at_ms)
-            client.submit("q", "work", at_ms=at_ms)
+            client.submit("q", "work", at=datetime.fromtimestamp(at_ms / 1000, UTC))
             clock.tick()
     assert fake_cluster.run_jobs(work, scheduled=True) == fake_cluster.jobs()
     fake_cluster.advance("1m")

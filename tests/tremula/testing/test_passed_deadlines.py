@@ -12,7 +12,7 @@ from tremula.testing import FakeCluster
 LATE = timedelta(seconds=-2)
 
 
-@pytest.mark.parametrize("late", [{"delay": LATE}, {"delay": "-1.5s"}, {"delay_ms": -3}])
+@pytest.mark.parametrize("late", [{"delay": LATE}, {"delay": "-1.5s"}])
 def test_a_negative_delay_is_due_at_once(fake_cluster: FakeCluster, late: dict[str, Any]) -> None:
     """That holds for timers, delayed events, jobs, retries and snoozes."""
 

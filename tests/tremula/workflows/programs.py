@@ -33,7 +33,7 @@ from tremula.events.publisher import content
 
 CONCURRENT_RUNS = 25
 SLOTS = 200  # steps that never end must leave enough for the children
-CLIENT_OPTIONS = tremula.ClientOptions(timeout_ms=int(TIMEOUT_S * 1000))
+CLIENT_OPTIONS = tremula.ClientOptions(timeout=f"{int(TIMEOUT_S * 1000)}ms")
 HAS_CALLS = hasattr(tremula.Run, "call")
 HAS_BUGS = "retry_after_cleanup" in inspect.signature(tremula.workflow).parameters
 POLL_S = 0.02

@@ -51,7 +51,7 @@ from tremula.client.connection.environment import (
 )
 from tremula.client.connection.options import ClientOptions
 from tremula.client.connection.renewer import Renewer
-from tremula.errors import Malformed, TremulaError, unwrap_single
+from tremula.errors import TremulaError, unwrap_single
 from tremula.lazy_imports import trio
 from tremula.protocol import IDEMPOTENT, LINEARIZABLE
 from tremula.requests import PROPOSED, TRACED
@@ -150,7 +150,6 @@ class TrioClient(
         args: Sequence[Any] = (),
         *,
         timeout: Duration | None = None,
-        timeout_ms: int | None = None,
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
@@ -159,10 +158,7 @@ class TrioClient(
         `trace` is [correlation ID, causation ID, hops, traceparent]. `identity` is a write's own
         client ID and request number; the caller must then repeat it after an unknown outcome.
         """
-        if timeout is not None or timeout_ms is not None:
-            timeout_ms = in_ms("timeout", timeout, timeout_ms)
-            if isinstance(timeout_ms, str):
-                raise Malformed(f"timeout_ms: expected a number; use timeout={timeout_ms!r}")
+        timeout_ms = None if timeout is None else in_ms("timeout", timeout)
         name, args, trace = self._apply_view(name, list(args), trace)
         if self._barrier is not None:
             await self._barrier.wait(self.driver.request)
@@ -286,9 +282,9 @@ class TrioClient(
         request = partial(self.request, **wait)
         return await join_pages(request, "group.list", after, limit, search=search)
 
-    def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> TrioLease:
+    def lease(self, ttl: Duration | None = None) -> TrioLease:
         """Return a lease that is granted, renewed and revoked by `async with`; see `Lease`."""
-        return TrioLease(self, ttl_of(ttl, ttl_ms))
+        return TrioLease(self, ttl_of(ttl))
 
     @property
     def erasures(self) -> Erasures:

@@ -23,7 +23,6 @@ class KeyValue(Requesting):
         value: object,
         *,
         ttl: Duration | None = None,
-        ttl_ms: int | None = None,
         expected_revision: int | None = None,
         lease: LeaseOrId | None = None,
         keep_ttl: bool = False,
@@ -36,7 +35,7 @@ class KeyValue(Requesting):
         With `keep_ttl`, an existing key keeps its TTL or lease, whatever else is given.
         """
         effect = effects.put(
-            key, value, ttl=ttl, ttl_ms=ttl_ms, expected_revision=expected_revision, lease=lease,
+            key, value, ttl=ttl, expected_revision=expected_revision, lease=lease,
             keep_ttl=keep_ttl or None,
         )  # fmt: skip
         return int(await self.request(*effect, **wait))
@@ -54,7 +53,6 @@ class KeyValue(Requesting):
         amount: int = 1,
         *,
         ttl: Duration | None = None,
-        ttl_ms: int | None = None,
         lease: LeaseOrId | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> int:
@@ -62,7 +60,7 @@ class KeyValue(Requesting):
 
         A missing key counts as 0, and gets the `ttl` or `lease`. An existing one keeps its own.
         """
-        effect = effects.increment(key, amount, ttl=ttl, ttl_ms=ttl_ms, lease=lease)
+        effect = effects.increment(key, amount, ttl=ttl, lease=lease)
         return int((await self.request(*effect, **wait))[1])
 
     async def batch(self, operations: Iterable[Effect], **wait: Unpack[TimeoutOptions]) -> Written:

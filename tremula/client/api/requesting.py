@@ -24,7 +24,7 @@ from tremula.protocol import raises_malformed as raises_malformed
 from tremula.requests import REQUESTS, Request
 from tremula.runtime.tasks import causes
 from tremula.values import units as durations
-from tremula.values.units import Duration
+from tremula.values.units import Duration, as_duration
 
 if TYPE_CHECKING:
     from tremula.groups.barrier import Barrier
@@ -43,7 +43,6 @@ class TimeoutOptions(TypedDict, total=False):
     """
 
     timeout: Duration | None  # how long to wait for the result, such as "5s"
-    timeout_ms: int | None
 
 
 WAIT_MS: Final = 10_000
@@ -112,7 +111,6 @@ class Requesting(ABC):
         args: Sequence[Any] = (),
         *,
         timeout: Duration | None = None,
-        timeout_ms: int | None = None,
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
@@ -135,14 +133,16 @@ async def wait_for(
     The poll duration is appended as the last argument of each request. However short the timeout,
     it finds a result that already exists.
     """
-    given = in_ms("timeout", wait.get("timeout"), wait.get("timeout_ms"))
-    left_ms = timeout_ms = WAIT_MS if given is None else max(int(given), 0)
+    if unknown := wait.keys() - TimeoutOptions.__optional_keys__:
+        raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+    given = in_ms("timeout", wait.get("timeout"))
+    left_ms = timeout_ms = WAIT_MS if given is None else given
     deadline = requesting.dispatcher.now() + timeout_ms / 1000
     request_ms = max(left_ms, FIRST_POLL_MS_MIN) if left_ms else None
     while True:
         poll_args = [*args, min(left_ms, WAIT_ROUND_MS) or 1]  # 0 would mean the default
         try:
-            response = await requesting.request(name, poll_args, timeout_ms=request_ms)
+            response = await requesting.request(name, poll_args, timeout=as_duration(request_ms))
         except Timeout:
             raise Timeout(timeout_ms) from None  # report the whole wait, not its last request
         if is_finished(response):

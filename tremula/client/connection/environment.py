@@ -19,7 +19,7 @@ from tremula.client.connection.connector import (
 )
 from tremula.client.connection.options import ClientOptions
 from tremula.client.connection.token_source import read_token
-from tremula.values.units import parse_seconds
+from tremula.values.units import as_duration, parse_seconds
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -67,7 +67,9 @@ def resolve_settings(
     if options is None:
         options = ClientOptions()
         if timeout := os.environ.get(TIMEOUT):
-            options = ClientOptions(timeout_ms=int(_parse(TIMEOUT, parse_seconds, timeout) * 1000))
+            options = ClientOptions(
+                timeout=as_duration(int(_parse(TIMEOUT, parse_seconds, timeout) * 1000))
+            )
     addresses = load_endpoints() or parse_endpoints(LOCAL_ENDPOINTS)
     return ConnectionSettings(addresses, tls or load_tls(), with_token(options))
 

@@ -3,17 +3,21 @@
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
 
 from tremula.errors import Malformed
 from tremula.values.units import Duration, in_ms
+
+_TIMEOUT_MS: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientOptions:
     """Settings of one client."""
 
-    timeout_ms: int = 10_000  # `timeout` is converted to this
-    timeout: Duration | None = None  # the timeout of each request; None means "10s"
+    # The timeout of each request; None means "10s".
+    timeout: Duration | None = field(default=None, compare=False)
+    timeout_ms: int = field(init=False)  # what `timeout` is converted to
     # Timeout per node for a request that can be retried. A node cut off from its cluster must not
     # use up the whole timeout while another node could respond. Once an attempt has timed out, the
     # client tries the next node, and gives this one ten times as long until it is fast again.
@@ -67,9 +71,8 @@ class ClientOptions:
 
     def __post_init__(self) -> None:
         """Convert `timeout`, and check that the settings are consistent."""
-        if self.timeout is not None:
-            object.__setattr__(self, "timeout_ms", in_ms("timeout", self.timeout, None))
-            object.__setattr__(self, "timeout", None)
+        timeout_ms = in_ms("timeout", self.timeout)
+        object.__setattr__(self, "timeout_ms", _TIMEOUT_MS if timeout_ms is None else timeout_ms)
         if isinstance(self.token, os.PathLike):
             raise TypeError("token: expected a string or a function; pass a path as token_file")
         if self.token is not None and self.token_file is not None:

@@ -288,7 +288,6 @@ class LeaseFacade(ProcessBoundFacade[TrioLease]):
     wait_lost = SharedMethod(TrioLease.wait_lost)
     id = SharedAttribute[int]()
     ttl = SharedAttribute[str]()
-    ttl_ms = SharedAttribute[int]()
     lost = SharedAttribute[bool]()
     """Whether the lease may be gone. Once true, this stays true."""
 

@@ -125,7 +125,9 @@ class Lifetime:
         """
         if self._find_link() is None and self._settings is not None and not self.has_portal:
             with suppress(TremulaError, RuntimeError):  # RuntimeError: under gevent
-                ping = partial(self.portal.client.request, "ping", timeout_ms=FIRST_LINK_WAIT_MS)
+                ping = partial(
+                    self.portal.client.request, "ping", timeout=f"{FIRST_LINK_WAIT_MS}ms"
+                )
                 wait_for_result(self.portal.call(ping))
         return self._find_link()
 

@@ -60,8 +60,8 @@ class Snooze(Exception):
     The attempt does not count. In a hook, later events of the same key wait.
     """
 
-    def __init__(self, delay: Duration | None = None, *, delay_ms: int | None = None) -> None:
-        found = _checked_delay_ms(delay, delay_ms) or 0
+    def __init__(self, delay: Duration | None = None) -> None:
+        found = _checked_delay_ms(delay) or 0
         super().__init__(f"not for {format_duration(found)}")
         self.delay_ms: int = found  # the time until the job runs again
 
@@ -76,9 +76,9 @@ class Retry(Exception):
     The attempt counts, and `retry_on` does not apply. Without a delay, the usual backoff does.
     """
 
-    def __init__(self, delay: Duration | None = None, *, delay_ms: int | None = None) -> None:
+    def __init__(self, delay: Duration | None = None) -> None:
         super().__init__()
-        self.delay_ms: int | None = _checked_delay_ms(delay, delay_ms)  # until the next attempt
+        self.delay_ms: int | None = _checked_delay_ms(delay)  # until the next attempt
 
     def __str__(self) -> str:
         """Name the cause, because a stored error has only the outermost exception."""
@@ -100,8 +100,8 @@ def retry_delay_ms(error: BaseException) -> int | None:
     return error.delay_ms if isinstance(error, Retry) else None
 
 
-def _checked_delay_ms(delay: Duration | None, delay_ms: int | None) -> int | None:
-    found = delay_in_ms("delay", delay, delay_ms)
-    if found is not None and not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
+def _checked_delay_ms(delay: Duration | None) -> int | None:
+    found = delay_in_ms("delay", delay)
+    if found is not None and found > REDELIVERY_DELAY_MS_MAX:
         raise ValueError(f"delay: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")
     return found

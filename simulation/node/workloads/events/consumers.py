@@ -236,7 +236,7 @@ class ConsumerProcess(RestartingClient[C]):
                 self.nacked[revision, delivery.token] = (
                     trio.current_time() + (delay_ms or 0) * 0.001
                 )
-                await delivery.nack(delay_ms, "a planned failure")
+                await delivery.nack(as_duration(delay_ms), "a planned failure")
             elif chance < 0.1 + consumers.dead_letter_probability:
                 consumers.dead_lettered.add(revision)
                 await delivery.dead_letter("a planned dead letter")

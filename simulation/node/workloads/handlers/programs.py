@@ -51,6 +51,7 @@ from tremula.limits.keys import WRITE_DELAY_MS_MAX
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
+from tremula.values.units import as_duration
 
 NUMBER: Final = 6_100  # each client number identifies a simulated host
 HANDLERS: Final[dict[str, dict[str, Any]]] = {
@@ -241,7 +242,7 @@ class ProgramWriter(RoundsClient[Programs]):
                     [["call", call.number], *call.program],
                     topic=programs.TOPICS + call.function,
                     key=call.key,
-                    timeout_ms=call.timeout_ms,
+                    timeout=as_duration(call.timeout_ms),
                     idempotency_key=f"program {call.number}" if has_key else None,
                 )
             except (Decline, CallExpired, CallFailed) as error:

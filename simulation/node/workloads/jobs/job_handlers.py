@@ -32,6 +32,7 @@ from tremula.runtime.api.decorators import job
 from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.loading.registry import Registry
+from tremula.values.units import as_duration
 
 PRODUCER, WORKERS = 930, (931, 932)  # client numbers; each number is a simulated host
 ON_NODES, ON_CLIENTS = "handled", "worked"  # the two queues
@@ -159,7 +160,7 @@ class JobHandlers(ClientsWorkload):
         if run.outcome == "result":
             return run.job
         errors = {"fail": ValueError("failed"), "give up": GiveUp("gave up")}
-        raise errors.get(run.outcome) or Snooze(delay_ms=SNOOZE_MS)
+        raise errors.get(run.outcome) or Snooze(delay=f"{SNOOZE_MS}ms")
 
     async def _tick(self, run: FunctionRun, ticks: int, is_cancelled: Callable[[], bool]) -> None:
         lost = cancelled = 0
@@ -219,5 +220,5 @@ class PlannedJobProducer(RoundsClient[JobHandlers]):
         ticks, timeout_ms = random.choice(DURATIONS)
         name = "large" if ticks > 4 else random.choice(("small", "small", "small", "unknown"))
         plan = {"ticks": ticks, "timeout_ms": timeout_ms, "end": random.choice(PLANS)}
-        options: Any = {"timeout_ms": timeout_ms, "max_attempts": 1} if ticks > 4 else {}
+        options: Any = {"timeout": as_duration(timeout_ms), "max_attempts": 1} if ticks > 4 else {}
         return effects.submit(queue, name if queue == ON_NODES else "large", plan, **options)

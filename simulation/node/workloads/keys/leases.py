@@ -24,7 +24,7 @@ from tremula import effects
 from tremula.client import TrioClient, TrioLease
 from tremula.errors import TremulaError
 from tremula.events.event import Event, WriteData
-from tremula.values.units import as_duration
+from tremula.values.units import as_duration, in_seconds
 
 CLIENTS = 3
 NUMBER_FROM = 1_100  # each client number identifies a simulated host
@@ -134,7 +134,7 @@ class LeaseClient(FaultyClient[LeasesWorkload]):
     async def _record_deadlines(self, lease: TrioLease) -> None:
         while not lease.lost:
             until_s = max(lease.deadline, trio.current_time())
-            self.workload.valid_s[lease.id] = until_s - lease.ttl_ms / 1000, until_s
+            self.workload.valid_s[lease.id] = until_s - in_seconds(lease.ttl), until_s
             await trio.sleep(SAMPLE_S)
 
     async def _write(self, client: TrioClient, lease_id: int) -> None:

@@ -61,7 +61,7 @@ def store_hostile_data(endpoint: str, url: str) -> list[str]:
         for _ in range(2):  # `group consume` takes one in each format
             event = client.publish("evil", EVIL, key=EVIL, headers={EVIL: EVIL})
         client.publish_later("later", EVIL, key=EVIL, delay="1h")
-        request = client.emit("question", EVIL, key=EVIL, reply_within_ms=60_000)
+        request = client.emit("question", EVIL, key=EVIL, reply_within="1m")
         client.respond(request, EVIL.encode())
         client.wait_handled("fails", event)
         dead = client.submit("q", "name", EVIL, key=EVIL, tenant=EVIL, max_attempts=1).id

@@ -461,7 +461,7 @@ def test_the_blocking_client_has_the_handler_methods(endpoint: str) -> None:
         with pytest.raises(Rejected, match="did you mean"):
             client.wait_handled("adit", revision)
         with pytest.raises(Timeout):
-            client.wait_handled("audit", revision + 1_000, timeout_ms=50)
+            client.wait_handled("audit", revision + 1_000, timeout="50ms")
         explained = client.hooks.explain(revision, handler="audit")
         assert explained["handlers"][0]["stage"] == "done"
         assert client.hooks.history("audit", 1)["attempts"][0]["revision"] == revision

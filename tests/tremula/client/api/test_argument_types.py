@@ -36,15 +36,26 @@ async def test_a_client_raises_malformed(wrong: object) -> None:
             lambda: client.publish_batch(wrong),
             lambda: client.submit_many(wrong),
             lambda: client.schedules.add("s", "1h", wrong),
-            lambda: client.put("k", "", timeout_ms="5s"),
+            lambda: client.put("k", "", timeout=wrong),
         ):
             with pytest.raises(tremula.Malformed, match="expected"):
                 await call()
         assert cluster.node.machine.revision == 0
 
 
-async def test_an_unknown_option_of_a_request_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """Programs may pass one, so it is not refused."""
+async def test_no_option_is_ignored() -> None:
+    """These methods read their keywords themselves, instead of passing them on to `request`."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
-        await client.emit("t", 1, expected_last_revision=7)
-    assert "expected_last_revision" in caplog.text
+        job = await client.submit("q", "job")
+        revision = cluster.node.machine.revision
+        for call in (
+            lambda: job.wait(timeout="1ms"),
+            lambda: job.change(delay="1ms"),
+            lambda: client.emit("t", 1, timeout="1ms"),
+            lambda: client.submit("q", "job", delay="1ms"),
+            lambda: client.submit("q", "job", delay=None),
+            lambda: client.queue("q").define(keep="1ms"),
+        ):
+            with pytest.raises((TypeError, tremula.Malformed), match="_ms"):
+                await call()
+        assert cluster.node.machine.revision == revision

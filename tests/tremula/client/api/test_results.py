@@ -90,7 +90,5 @@ async def test_durations_can_be_strings() -> None:
         await group.create("t", mode="competing", lease="20s", backoff=["1s", "1m"])
         assert (await group.describe())["settings"]["backoff_ms"] == [1_000, 60_000]
         assert replace(ClientOptions(timeout="2s"), credits=5).timeout_ms == 2_000
-        with pytest.raises(Malformed, match="either ttl or ttl_ms"):
-            await client.put("k", b"", ttl="1h", ttl_ms=5)
-        with pytest.raises(Malformed, match="got 5; timeout_ms takes a number"):
+        with pytest.raises(Malformed, match=r"timeout: expected a duration .* got 5"):
             await client.get("k", timeout=5)  # type: ignore[typeddict-item]

@@ -33,7 +33,6 @@ class Schedules:
         *does: Effect,
         zone: str | None = None,
         jitter: Duration | None = None,
-        jitter_ms: int | None = None,
         excluded: Iterable[str] = (),
         times: int | None = None,
         missed: str | None = None,
@@ -52,7 +51,7 @@ class Schedules:
             excluded = [excluded]
         timing = {
             "when": format_timedeltas(when), "zone": zone,
-            "jitter_ms": in_ms("jitter", jitter, jitter_ms), "excluded": [*excluded],
+            "jitter_ms": in_ms("jitter", jitter), "excluded": [*excluded],
         }  # fmt: skip
         options = {"missed": missed, "times": times, "pause_after": pause_after}
         args = [name, timing, [effect.to_wire() for effect in does], options]

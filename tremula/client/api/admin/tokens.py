@@ -100,7 +100,7 @@ class Tokens:
         **wait: Unpack[TimeoutOptions],
     ) -> Details:
         """Generate a new secret. The old one stays valid for `overlap`, by default a day."""
-        args = [name, in_ms("overlap", overlap, None), _lifetime_ms(expires)]
+        args = [name, in_ms("overlap", overlap), _lifetime_ms(expires)]
         return dict(await self._requesting.request("token.rotate", args, **wait))
 
     async def revoke(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
@@ -133,7 +133,7 @@ class Tokens:
         With `key` or `key_prefix`, each stream must select that key, or a key with that prefix.
         `expires` is a duration of at most "1h"; the default is ten minutes.
         """
-        args = [pattern, in_ms("expires", expires, None), key, key_prefix]
+        args = [pattern, in_ms("expires", expires), key, key_prefix]
         return dict(await self._requesting.request("ticket.create", args, **wait))
 
     async def certificate_role(self, **wait: Unpack[TimeoutOptions]) -> Details:
@@ -169,7 +169,7 @@ def _lifetime_ms(expires: Duration | None) -> int | None:
     """Parse `expires`. On the wire 0 means never, so a zero duration is rejected."""
     if expires == NEVER:
         return 0
-    lifetime_ms = in_ms("expires", expires, None)
+    lifetime_ms = in_ms("expires", expires)
     if lifetime_ms == 0:
         raise Malformed(f'expires: expected a duration like 90d, or "{NEVER}"')
     return lifetime_ms

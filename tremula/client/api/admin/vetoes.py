@@ -40,7 +40,6 @@ class Vetoes:
         covers_handlers: bool = False,
         version: int | None = None,
         rule_timeout: Duration | None = None,
-        rule_timeout_ms: int | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> bool:
         """Create or replace a rule on every node. Return False if nothing changed.
@@ -52,7 +51,7 @@ class Vetoes:
             "name": name, "require": require, "schema": schema, "ask": ask,
             "keys": keys, "topics": topics, "queues": queues, "operations": operations,
             "reason": reason, "mode": mode, "on_failure": on_failure, "priority": priority,
-            "version": version, "timeout_ms": in_ms("rule_timeout", rule_timeout, rule_timeout_ms),
+            "version": version, "timeout_ms": in_ms("rule_timeout", rule_timeout),
             "covers_handlers": covers_handlers,
         }  # fmt: skip
         rule = {key: value for key, value in table.items() if value is not None}

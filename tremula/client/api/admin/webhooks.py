@@ -107,12 +107,11 @@ class Webhooks:
         webhook: str,
         *,
         overlap: Duration | None = None,
-        overlap_ms: int | None = None,
         secret: str | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> Details:
         """Generate a new secret. The old one also signs for `overlap`, by default a day."""
-        args = [webhook, in_ms("overlap", overlap, overlap_ms), secret]
+        args = [webhook, in_ms("overlap", overlap), secret]
         return dict(await self._requesting.request("webhook.rotate", args, **wait))
 
     async def enable(

@@ -42,15 +42,12 @@ class EventStore(Requesting):
         descending: bool = False,
         level: str = LINEARIZABLE,
         timeout: Duration | None = None,
-        timeout_ms: int | None = None,
         **wanted: Unpack[EventFilter],
     ) -> EventPage:
         """Return one page of matching events, oldest or newest first."""
         fields = {name: value for name, value in wanted.items() if value is not None}
         args = [fields, cursor, limit, descending, level]
-        rows, following, newest = await self.request(
-            "events.query", args, timeout=timeout, timeout_ms=timeout_ms
-        )
+        rows, following, newest = await self.request("events.query", args, timeout=timeout)
         return EventPage([event_from_wire(row) for row in rows], following, newest)
 
     async def every_event(
@@ -60,7 +57,6 @@ class EventStore(Requesting):
         descending: bool = False,
         level: str = LINEARIZABLE,
         timeout: Duration | None = None,
-        timeout_ms: int | None = None,
         **wanted: Unpack[EventFilter],
     ) -> AsyncGenerator[EventPage]:
         """Yield all pages of at most `limit` events. Concurrent events may be included."""
@@ -72,7 +68,6 @@ class EventStore(Requesting):
                 descending=descending,
                 level=level,
                 timeout=timeout,
-                timeout_ms=timeout_ms,
                 **wanted,
             )
             yield page

@@ -87,7 +87,6 @@ class Publishing(Requesting):
         payload: object,
         *,
         delay: Duration | None = None,
-        delay_ms: int | None = None,
         at_ms: int | None = None,
         key: str | None = None,
         content_type: str | None = None,
@@ -114,7 +113,7 @@ class Publishing(Requesting):
             schema_version=schema_version,
         )
         event = (*effect.arguments, None)[:6]  # the options are omitted if empty
-        args = [*event, delay_in_ms("delay", delay, delay_ms), at_ms]
+        args = [*event, delay_in_ms("delay", delay), at_ms]
         trace = trace_of(correlation_id, causation_id, traceparent)
         return int(await self.request("publish_later", args, **wait, trace=trace))
 

@@ -32,7 +32,6 @@ from tremula.client.api.requesting import (
     wait_for,
 )
 from tremula.client.api.results import Event, Reply, Timer, TimerPage
-from tremula.client.connection.connector import log
 from tremula.effects import Effects, WithEffects
 from tremula.errors import ConnectionLost, DefiniteError, Malformed, Rejected, partly_applied_if
 from tremula.limits.events import REPLY_MS_MAX
@@ -40,7 +39,7 @@ from tremula.protocol import CALL, LINEARIZABLE
 from tremula.runtime.tasks import causes, tracing
 from tremula.values import hazards
 from tremula.values.traceparent import normalized
-from tremula.values.units import Duration
+from tremula.values.units import Duration, as_duration
 
 REPLY_MARGIN_MS: Final = 10_000
 """How long after the deadline a requester keeps polling, since the cluster may have no leader.
@@ -73,7 +72,6 @@ class RequestReply(Requesting):
         payload: object,
         *,
         reply_within: Duration | None = None,
-        reply_within_ms: int | None = None,
         **how: Unpack[RequestOptions],
     ) -> int:
         """Publish a request, and return its ID (the event's revision) for `reply`.
@@ -81,12 +79,11 @@ class RequestReply(Requesting):
         It accepts a reply for `reply_within`, such as "1h", or by default for a minute.
         """
         if unknown := how.keys() - RequestOptions.__optional_keys__:
-            log.warning("a request has no option %s; it is ignored", ", ".join(sorted(unknown)))
+            raise Malformed(f"a request has no option {', '.join(sorted(unknown))}")
         effect = effects.emit(
             topic,
             payload,
             reply_within=reply_within,
-            reply_within_ms=reply_within_ms,
             key=how.get("key"),
             content_type=how.get("content_type"),
             headers=how.get("headers"),
@@ -94,8 +91,7 @@ class RequestReply(Requesting):
             schema_version=how.get("schema_version"),
         )
         trace = trace_of(how.get("correlation_id"), how.get("causation_id"), how.get("traceparent"))
-        timeout, timeout_ms = how.get("timeout"), how.get("timeout_ms")
-        return int(await self.request(*effect, timeout=timeout, timeout_ms=timeout_ms, trace=trace))
+        return int(await self.request(*effect, timeout=how.get("timeout"), trace=trace))
 
     async def reply(
         self, identity: int, *, keep: bool = False, **wait: Unpack[TimeoutOptions]
@@ -124,17 +120,17 @@ class RequestReply(Requesting):
         None means that no reply was accepted in time. Repeating the call with the same `message_id`
         within 15 seconds returns the same reply.
         """
-        given = in_ms("timeout", how.pop("timeout", None), how.pop("timeout_ms", None))
+        given = in_ms("timeout", how.get("timeout"))
         timeout_ms = int(self.dispatcher.options.timeout_ms if given is None else given)
         if not 1 <= timeout_ms <= REPLY_MS_MAX:
             raise Malformed(f"timeout: a reply takes from 1 ms to 7 days, not {timeout_ms} ms")
-        how["timeout_ms"] = timeout_ms
+        how["timeout"] = as_duration(timeout_ms)
         until = self.dispatcher.now() + (timeout_ms + REPLY_MARGIN_MS) / 1000
-        identity = await self.emit(topic, payload, reply_within_ms=timeout_ms, **how)
-        left_ms = int((until - self.dispatcher.now()) * 1000)
+        identity = await self.emit(topic, payload, reply_within=as_duration(timeout_ms), **how)
+        left_ms = max(int((until - self.dispatcher.now()) * 1000), 0)
         is_repeatable = how.get("message_id") is not None
         with partly_applied_if(True, done=[identity]):
-            return await self.reply(identity, keep=is_repeatable, timeout_ms=left_ms)
+            return await self.reply(identity, keep=is_repeatable, timeout=as_duration(left_ms))
 
     async def respond(
         self,
@@ -283,7 +279,7 @@ class Calling(Requesting):
         """Like `call`, but return the result as it is stored, with its content type."""
         if unknown := options.keys() - CallOptions.__optional_keys__:
             raise Malformed(f"a call has no option {', '.join(sorted(unknown))}")
-        given = in_ms("timeout", options.get("timeout"), options.get("timeout_ms"))
+        given = in_ms("timeout", options.get("timeout"))
         timeout_ms = int(self.dispatcher.options.timeout_ms if given is None else given)
         event = effects.publish(
             "",
@@ -297,9 +293,9 @@ class Calling(Requesting):
         _report_hazards(key)
         sender = self if key is None else self._with_key(key, b"")
         send_ms = max(timeout_ms, FIRST_POLL_MS_MIN)
-        outcome = await sender.request(CALL, args, timeout_ms=send_ms)
+        outcome = await sender.request(CALL, args, timeout=as_duration(send_ms))
         if not _has_ended(outcome):
-            wait = TimeoutOptions(timeout_ms=timeout_ms + REPLY_MARGIN_MS)
+            wait = TimeoutOptions(timeout=as_duration(timeout_ms + REPLY_MARGIN_MS))
             try:
                 outcome = await wait_for(self, "call.wait", outcome, _has_ended, wait)
             except DefiniteError as error:  # only for the wait: the call itself is committed

@@ -52,6 +52,7 @@ from tremula.groups.lease import LeasedEvents, QueuedVerdict, as_verdicts
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import FETCH_EVENTS_MAX, LEASE_MS_MIN
+from tremula.values.units import as_duration
 
 FETCH_BYTES_MAX: Final = 1024 * 1024
 FETCH_WAIT_MS: Final = 10_000
@@ -287,7 +288,7 @@ class CompetingIntake:
                 return await self._requesting.request(
                     "group.fetch",
                     arguments,
-                    timeout_ms=wait_ms + FETCH_RESPONSE_MARGIN_MS,
+                    timeout=as_duration(wait_ms + FETCH_RESPONSE_MARGIN_MS),
                     identity=(self._client_id, self._seq),
                 )
             except TremulaError as error:

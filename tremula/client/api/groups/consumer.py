@@ -29,7 +29,7 @@ from tremula.client.connection.connector import log
 from tremula.errors import Closed, Fenced, Malformed, OutcomeUnknown, RetryRefused, TremulaError
 from tremula.lazy_imports import trio
 from tremula.limits.events import RENEWED_MEMBERS_MAX
-from tremula.values.units import Duration
+from tremula.values.units import Duration, as_duration
 
 if TYPE_CHECKING:
     from tremula.client.api.groups.consumer_warnings import ConsumerWarnings
@@ -55,7 +55,6 @@ class Consuming(TypedDict, total=False):
 
     prefetch: int | None  # maximum unacknowledged events
     ttl: Duration | None  # session timeout, such as "10s"; other members then get the events
-    ttl_ms: int | None
 
 
 class Consumer:
@@ -70,7 +69,6 @@ class Consumer:
         prefetch: int | None = None,
         auto_ack: bool = True,
         ttl: Duration | None = None,
-        ttl_ms: int | None = None,
     ) -> None:
         from tremula.groups.lease import MemberLease  # most programs have no consumer
 
@@ -92,7 +90,7 @@ class Consumer:
         self._last: Delivery | None = None
         self._waited_after: Delivery | None = None  # `_last`, when the program last had to wait
         self._lease = MemberLease(0.0)
-        self._set_ttl(in_ms("ttl", ttl, ttl_ms) or MEMBER_TTL_MS)
+        self._set_ttl(in_ms("ttl", ttl) or MEMBER_TTL_MS)
         self._ended: TremulaError | None = None
         self._changed = trio.Event()
         self._keepalive_at = 0.0
@@ -378,7 +376,7 @@ class Consumer:
             self._schedule_keepalive(sent_at)
             try:
                 await self._requesting.request(
-                    "group.keepalive", [self.member], timeout_ms=self._ttl_ms
+                    "group.keepalive", [self.member], timeout=as_duration(self._ttl_ms)
                 )
             except TremulaError as error:
                 if not is_permanent(error):
@@ -421,7 +419,9 @@ class Consumer:
             each._set_keepalive(now + self._ttl_ms / 3000)
         try:
             members = [each.member for each in sessions]
-            gone = await self._requesting.request("group.renew", [members], timeout_ms=self._ttl_ms)
+            gone = await self._requesting.request(
+                "group.renew", [members], timeout=as_duration(self._ttl_ms)
+            )
         except TremulaError as error:
             for each in sessions if is_permanent(error) else ():  # one of them has lost its grant
                 each._may_share = False

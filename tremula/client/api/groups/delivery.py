@@ -25,7 +25,7 @@ from tremula.limits.events import (
     REDELIVERY_DELAY_MS_MAX,
 )
 from tremula.values.encoding import shorten
-from tremula.values.units import Duration
+from tremula.values.units import Duration, format_duration
 
 if TYPE_CHECKING:  # most programs consume nothing
     from tremula.groups.cursor import Verdict
@@ -152,18 +152,12 @@ class Delivery:
         """Acknowledge the event without waiting. `Consumer.flush` waits for the commit."""
         self.holder.settle(self, verdict_of(effects) if effects else None, None)
 
-    async def nack(
-        self,
-        delay_ms: int | None = None,
-        error: str | None = None,
-        *,
-        delay: Duration | None = None,
-    ) -> None:
+    async def nack(self, delay: Duration | None = None, error: str | None = None) -> None:
         """Request a redelivery after `delay`, such as "10s", or after the group's backoff."""
-        if delay is not None:
-            delay_ms = delay_in_ms("delay", delay, delay_ms)
-        if delay_ms is not None and not _is_within(delay_ms, 0, REDELIVERY_DELAY_MS_MAX):
-            raise Malformed(f"delay_ms: expected 0 to {REDELIVERY_DELAY_MS_MAX}, got {delay_ms!r}")
+        delay_ms = delay_in_ms("delay", delay)
+        if delay_ms is not None and delay_ms > REDELIVERY_DELAY_MS_MAX:
+            most = format_duration(REDELIVERY_DELAY_MS_MAX)
+            raise Malformed(f"delay: expected at most {most}, got {delay!r}")
         text = None if error is None else _error_text(error)
         waiter = Waiter()
         self.holder.redeliver(self, delay_ms, text, waiter)
@@ -178,17 +172,16 @@ class Delivery:
         self.holder.settle(self, verdict, waiter)
         await waiter.wait()
 
-    async def extend(self, lease_ms: int | None = None, *, lease: Duration | None = None) -> None:
+    async def extend(self, lease: Duration | None = None) -> None:
         """Extend the lease beyond the group's default.
 
         The consumer renews leases automatically; this requests a longer one. It does nothing
         in a partitioned group, which has no leases.
         """
-        lease_ms = in_ms("lease", lease, lease_ms)
-        if lease_ms is not None and not _is_within(lease_ms, LEASE_MS_MIN, LEASE_MS_MAX):
-            raise Malformed(
-                f"lease_ms: expected {LEASE_MS_MIN} to {LEASE_MS_MAX}, got {lease_ms!r}"
-            )
+        lease_ms = in_ms("lease", lease)
+        if lease_ms is not None and not LEASE_MS_MIN <= lease_ms <= LEASE_MS_MAX:
+            least, most = map(format_duration, (LEASE_MS_MIN, LEASE_MS_MAX))
+            raise Malformed(f"lease: expected {least} to {most}, got {lease!r}")
         await self.holder.extend(self, lease_ms)
 
 
@@ -218,7 +211,3 @@ def _error_text(error: object) -> str:
     if not isinstance(error, str):
         raise Malformed(f"error: expected a string, got {error!r}")
     return shorten(error, ERROR_BYTES_MAX)
-
-
-def _is_within(value: object, low: int, high: int) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool) and low <= value <= high

@@ -47,12 +47,9 @@ class Group:
         version: int = 0,
         protected: bool | None = None,
         cooldown: Duration | None = None,
-        cooldown_ms: int | None = None,
         lease: Duration | None = None,
-        lease_ms: int | None = None,
         max_deliveries: int | None = None,
         backoff: Duration | Iterable[Duration] | None = None,
-        backoff_ms: Iterable[int] | None = None,
         max_in_flight: int | None = None,
         ordered: bool | None = None,
         **wait: Unpack[TimeoutOptions],
@@ -66,12 +63,10 @@ class Group:
         count cannot change; changing the pattern or other options needs a higher `version`.
         docs/reference/consumers.md describes the options.
         """
-        if backoff is not None:
-            backoff_ms = raises_malformed(backoff_in_ms)(backoff)
         given = {
-            "protected": protected, "cooldown_ms": in_ms("cooldown", cooldown, cooldown_ms),
-            "lease_ms": in_ms("lease", lease, lease_ms), "max_deliveries": max_deliveries,
-            "backoff_ms": None if backoff_ms is None else list(backoff_ms),
+            "protected": protected, "cooldown_ms": in_ms("cooldown", cooldown),
+            "lease_ms": in_ms("lease", lease), "max_deliveries": max_deliveries,
+            "backoff_ms": None if backoff is None else raises_malformed(backoff_in_ms)(backoff),
             "max_in_flight": max_in_flight, "ordered": ordered,
         }  # fmt: skip
         options: dict[str, Any] = {n: value for n, value in given.items() if value is not None}

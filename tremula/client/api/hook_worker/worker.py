@@ -79,8 +79,8 @@ class ProgramHookWorker:
         check_settings()
         self._hooks = _find(sources)
         self._handlers = [each for hook in self._hooks.values() for each in hook]
-        self._grace_s = (in_ms("grace", how.get("grace", GRACE), None) or 0) / 1000
-        self._background_after_ms = in_ms("background_after", how.get("background_after"), None)
+        self._grace_s = (in_ms("grace", how.get("grace", GRACE)) or 0) / 1000
+        self._background_after_ms = in_ms("background_after", how.get("background_after"))
         self._runs_callbacks = how.get("callbacks", True)
         self._client = client
         self._open_client = client.open_another

@@ -85,7 +85,6 @@ class Changes(TypedDict, total=False):
 
     priority: Literal["critical", "high", "normal", "low"] | int  # the new priority
     delay: Duration  # the time from now until it may start
-    delay_ms: int
 
 
 class TrioJobHandle(Generic[Result_co]):
@@ -183,7 +182,7 @@ class TrioJobHandle(Generic[Result_co]):
         from tremula.client.api.jobs.following import create_ticket
 
         request = partial(self._requesting.request, **wait)
-        return await create_ticket(request, self.queue, self.id, in_ms("expires", expires, None))
+        return await create_ticket(request, self.queue, self.id, in_ms("expires", expires))
 
     async def timeline(self, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the state of a workflow's run, with its whole journal as `entries`."""
@@ -199,7 +198,6 @@ class TrioJobHandle(Generic[Result_co]):
         self,
         grace: Duration | None = None,
         *,
-        grace_ms: int | None = None,
         children: bool = False,
         **wait: Unpack[TimeoutOptions],
     ) -> bool:
@@ -210,9 +208,7 @@ class TrioJobHandle(Generic[Result_co]):
         children and calls of a dead run continue, unless you pass `children=True`.
         """
         queue = Queue(self._requesting, self.queue)
-        return bool(
-            await queue.cancel([self.id], grace, grace_ms=grace_ms, children=children, **wait)
-        )
+        return bool(await queue.cancel([self.id], grace, children=children, **wait))
 
     async def retry(self, *, force: bool = False, **wait: Unpack[TimeoutOptions]) -> bool:
         """Run a dead or delayed job now. Return False if it is neither.
@@ -313,7 +309,6 @@ class Queue:
         identities: Iterable[int],
         grace: Duration | None = None,
         *,
-        grace_ms: int | None = None,
         children: bool = False,
         **wait: Unpack[TimeoutOptions],
     ) -> int:
@@ -321,7 +316,7 @@ class Queue:
 
         `children` also cancels the children and calls of dead runs.
         """
-        args = [self.name, [*identities], in_ms("grace", grace, grace_ms), children]
+        args = [self.name, [*identities], in_ms("grace", grace), children]
         return int(await self._requesting.request("job.cancel", args, **wait))
 
     async def preview(self, identities: Iterable[int], **wait: Unpack[TimeoutOptions]) -> Details:
@@ -522,7 +517,9 @@ def _transactions(jobs: list[list[object]]) -> Iterator[list[list[object]]]:
 
 
 def _changes(changes: Mapping[str, Any]) -> dict[str, Any]:
+    if unknown := changes.keys() - Changes.__optional_keys__:
+        raise Malformed(f"a job has no option {', '.join(sorted(unknown))} that can be changed")
     given = dict(changes)
-    if "delay" in given or "delay_ms" in given:
-        given["delay_ms"] = delay_in_ms("delay", given.pop("delay", None), given.get("delay_ms"))
+    if "delay" in given:
+        given["delay_ms"] = delay_in_ms("delay", given.pop("delay"))
     return given

@@ -293,19 +293,17 @@ class TrioJob:
         self,
         error: str | BaseException,
         retry_in: Duration | None = None,
-        *,
-        retry_in_ms: int | None = None,
     ) -> None:
         """Fail this attempt, and retry after `retry_in` or the queue's backoff.
 
         After the last attempt, the job is dead.
         """
-        delay_ms = _delay_ms("retry_in", retry_in, retry_in_ms)
+        delay_ms = _delay_ms("retry_in", retry_in)
         await self._settle("nack", [delay_ms, error_text(error)])
 
-    async def snooze(self, delay: Duration | None = None, *, delay_ms: int | None = None) -> None:
+    async def snooze(self, delay: Duration | None = None) -> None:
         """Run the job again after a delay such as "10m". This attempt does not count."""
-        await self._settle("later", _delay_ms("delay", delay, delay_ms) or 0)
+        await self._settle("later", _delay_ms("delay", delay) or 0)
 
     async def give_up(self, error: str | BaseException) -> None:
         """Fail the job permanently, without further attempts."""
@@ -434,8 +432,8 @@ def _result(value: object) -> str | bytes | None:
     return raises_malformed(as_json)(value)
 
 
-def _delay_ms(name: str, delay: Duration | None, delay_ms: int | None) -> int | None:
-    found = delay_in_ms(name, delay, delay_ms)
+def _delay_ms(name: str, delay: Duration | None) -> int | None:
+    found = delay_in_ms(name, delay)
     if found is not None and not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
         raise Malformed(f"{name}: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")
     return found

@@ -17,7 +17,7 @@ from tremula.client.connection.renewer import LeaseTerm
 from tremula.errors import LeaseLost, Rejected, TremulaError
 from tremula.lazy_imports import trio
 from tremula.values.lease_ids import format_lease_id
-from tremula.values.units import format_duration
+from tremula.values.units import as_duration, format_duration
 
 UNKNOWN_LEASE: Final = "unknown_lease"
 REVOKE_TIMEOUT_MS: Final = 5_000
@@ -31,7 +31,7 @@ class TrioLease:
 
     def __init__(self, requesting: Requesting, ttl_ms: int, existing_id: int | None = None) -> None:
         """An existing lease is only renewed, and its TTL comes from the cluster."""
-        self.ttl_ms = ttl_ms
+        self._ttl_ms = ttl_ms
         self._requesting = requesting
         self._existing_id = existing_id
         self._term: LeaseTerm | None = None
@@ -51,7 +51,7 @@ class TrioLease:
     @property
     def ttl(self) -> str:
         """The TTL, such as "10s"."""
-        return format_duration(self.ttl_ms)
+        return format_duration(self._ttl_ms)
 
     @property
     def deadline(self) -> float:
@@ -78,7 +78,7 @@ class TrioLease:
 
     def start(self, lease_id: int, sent_at: float) -> None:
         """Start to renew a lease that was granted by a request sent at this time."""
-        self._term = LeaseTerm(lease_id, self.ttl_ms, sent_at)
+        self._term = LeaseTerm(lease_id, self._ttl_ms, sent_at)
         self._requesting.renewer.add(self._term)
         self._requesting.open_leases[self] = None
 
@@ -111,13 +111,13 @@ class TrioLease:
         request, lease_id = self._requesting.request, self._existing_id
         sent_at = trio.current_time()
         if lease_id is None:
-            lease_id = await request("lease.grant", [self.ttl_ms])
+            lease_id = await request("lease.grant", [self._ttl_ms])
         elif (details := await request("lease.get", [lease_id])) is not None:
-            self.ttl_ms = details["ttl_ms"]
+            self._ttl_ms = details["ttl_ms"]
         else:
             raise unknown_lease(lease_id)
         # A grant that had to wait for a connection or a leader leaves little of its TTL certain.
-        if self._existing_id or trio.current_time() - sent_at > self.ttl_ms / 3_000:
+        if self._existing_id or trio.current_time() - sent_at > self._ttl_ms / 3_000:
             sent_at = trio.current_time()
             if await request("lease.renew", [[lease_id]]):
                 raise unknown_lease(lease_id)
@@ -149,7 +149,7 @@ async def revoke_or_abandon(requesting: Requesting, lease_id: int) -> None:
     timeout_ms = min(REVOKE_TIMEOUT_MS, requesting.dispatcher.options.timeout_ms)
     try:
         with trio.CancelScope(shield=True):
-            await requesting.request("lease.revoke", [lease_id], timeout_ms=timeout_ms)
+            await requesting.request("lease.revoke", [lease_id], timeout=as_duration(timeout_ms))
     except TremulaError as error:
         if error.code != UNKNOWN_LEASE:
             name = format_lease_id(lease_id)

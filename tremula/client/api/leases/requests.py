@@ -26,12 +26,11 @@ class Leases:
         self,
         ttl: Duration | None = None,
         *,
-        ttl_ms: int | None = None,
         id: int | str | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> int:
         """Create a lease that the caller must renew, and return its ID."""
-        args = [ttl_of(ttl, ttl_ms), None if id is None else effects.lease_id(id)]
+        args = [ttl_of(ttl), None if id is None else effects.lease_id(id)]
         return int(await self._requesting.request("lease.grant", args, **wait))
 
     async def renew(self, *leases: LeaseOrId, **wait: Unpack[TimeoutOptions]) -> Ids:
@@ -67,7 +66,7 @@ class Leases:
         return found[:limit]
 
 
-def ttl_of(ttl: Duration | None, ttl_ms: int | None) -> int:
-    """Return the TTL in milliseconds from either form of the argument."""
-    given = in_ms("ttl", ttl, ttl_ms)
+def ttl_of(ttl: Duration | None) -> int:
+    """Return the TTL in milliseconds, or the default."""
+    given = in_ms("ttl", ttl)
     return TTL_MS_DEFAULT if given is None else given

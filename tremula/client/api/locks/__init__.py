@@ -29,9 +29,7 @@ class LockOptions(TypedDict, total=False):
     """How to acquire a lock."""
 
     ttl: Duration | None  # how long a holder that has crashed keeps the lock; default "15s"
-    ttl_ms: int | None
     timeout: Duration | Literal[0] | None  # how long to wait; by default forever, 0 not at all
-    timeout_ms: int | None
 
 
 class Contender(NamedTuple):
@@ -208,11 +206,7 @@ def _settings(
         raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
     if not isinstance(name, str) or not name:
         raise Malformed(f"the name of a {kind} must be a non-empty string")
-    ttl_ms = in_ms("ttl", options.get("ttl"), options.get("ttl_ms"))
-    timeout_ms = in_ms("timeout", options.get("timeout"), options.get("timeout_ms"))
-    if timeout_ms is not None and not (isinstance(timeout_ms, int | float) and timeout_ms >= 0):
-        raise Malformed(f"timeout_ms: expected a non-negative number, got {timeout_ms!r}")
-    if ttl_ms is not None and not isinstance(ttl_ms, int):
-        raise Malformed(f"ttl_ms: expected an integer, got {ttl_ms!r}")
+    ttl_ms = in_ms("ttl", options.get("ttl"))
+    timeout_ms = in_ms("timeout", options.get("timeout"))
     data = cast(bytes, effects.put(name, value).arguments[1])
     return LockSettings(name, kind, limit, data, TTL_MS if ttl_ms is None else ttl_ms, timeout_ms)

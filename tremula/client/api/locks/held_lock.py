@@ -45,6 +45,7 @@ from tremula.lazy_imports import trio
 from tremula.limits.keys import INTEGER_MAX, LOCK_VALUE_BYTES_MAX
 from tremula.runtime.tasks.callback_result import CallbackResult
 from tremula.values.lease_ids import format_lease_id
+from tremula.values.units import as_duration
 
 MARGIN_SHARE: Final = 0.2
 MARGIN_S_MAX: Final = 2.0
@@ -281,7 +282,7 @@ class TrioHeldLock:
             self.token, is_granted = await client.request(
                 "lock.acquire",
                 [self.key, value, ttl_ms, options],
-                timeout_ms=int(min(left_ms, client.dispatcher.options.timeout_ms)),
+                timeout=as_duration(int(min(left_ms, client.dispatcher.options.timeout_ms))),
             )
         except Rejected as error:
             if error.code == "lock_held":

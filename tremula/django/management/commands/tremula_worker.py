@@ -116,7 +116,7 @@ class Command(ServiceCommand):
         close_after_import()
         if os.environ.get(project.SETTINGS["preload"].variable) == "true":
             release_ports()  # this process has loaded the project too, but runs none of it
-        grace_s = (in_ms("grace", options["grace"], None) or 0) / 1000
+        grace_s = (in_ms("grace", options["grace"]) or 0) / 1000
         settings = WorkerSettings(
             concurrency=options["concurrency"],
             grace_s=grace_s,

@@ -57,7 +57,7 @@ async def test_a_request_without_a_reply() -> None:
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         request_id = await client.emit("t", b"", reply_within="1s")
         with pytest.raises(Timeout):
-            await client.reply(request_id, timeout_ms=20)
+            await client.reply(request_id, timeout="20ms")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(pass_time, cluster, client, 1_001)
             assert await client.reply(request_id) is None
@@ -124,9 +124,9 @@ async def test_an_invalid_reply_timeout_is_rejected() -> None:
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         with pytest.raises(Rejected, match="the reply timeout"):
             await client.emit("t", b"", reply_within="8d")
-        for wrong in (0, -1, 8 * 86_400_000):
+        for wrong in ("0s", "8d"):
             with pytest.raises(Malformed, match="timeout: a reply takes"):
-                await client.emit_and_wait("t", b"", timeout_ms=wrong)
+                await client.emit_and_wait("t", b"", timeout=wrong)
         assert waiting(cluster) == 0
 
 

@@ -132,7 +132,7 @@ async def test_a_nacked_event_is_redelivered(mode: str) -> None:
                 number = int(delivery.event.data[0])
                 seen.append((number, delivery.attempt))
                 if (number, delivery.attempt) == (0, 1):
-                    await delivery.nack(0, "not now")
+                    await delivery.nack("0s", "not now")
                 else:
                     await delivery.ack()
         assert sorted(seen) == sorted([(0, 1), (0, 2), *((n, 1) for n in range(1, 8))])
@@ -147,7 +147,7 @@ async def test_a_nacked_batch_keeps_the_order_of_its_key() -> None:
         await client.publish_batch([["t.a", "k", b"%d" % n] for n in range(6)])
         async with client.group("g").consume(auto_ack=False) as consumer:
             for delivery in [await anext(consumer) for _ in range(4)]:
-                await delivery.nack(1)
+                await delivery.nack("1ms")
             numbers = []
             for _ in range(6):
                 delivery = await anext(consumer)
@@ -183,9 +183,9 @@ async def test_a_malformed_settlement_settles_nothing(mode: str) -> None:
             delivery = await anext(consumer)
             for invalid in (
                 delivery.nack(-1),
-                delivery.nack(REDELIVERY_DELAY_MS_MAX + 1),
-                delivery.nack(1.5),  # type: ignore[arg-type]
-                delivery.nack(0, 5),  # type: ignore[arg-type]
+                delivery.nack(f"{REDELIVERY_DELAY_MS_MAX + 1}ms"),
+                delivery.nack(1_000),  # type: ignore[arg-type]
+                delivery.nack("0s", 5),  # type: ignore[arg-type]
                 delivery.extend(-1),
                 delivery.dead_letter(None),  # type: ignore[arg-type]
                 delivery.ack([["put", ["\ud800", b""]]]),
@@ -218,8 +218,8 @@ async def test_a_dead_letter_records_the_error_of_each_attempt(mode: str) -> Non
     """This includes the errors of nacks."""
     async with cluster_with_group(mode, 1) as (_, client):
         async with client.group("g").consume(auto_ack=False) as consumer:
-            await (await anext(consumer)).nack(0, "no connection")
-            await (await anext(consumer)).nack(0)
+            await (await anext(consumer)).nack("0s", "no connection")
+            await (await anext(consumer)).nack("0s")
             await (await anext(consumer)).dead_letter("cannot be read")
         letter = await client.request("dlq.show", ["g", 1])
         failures = [(each["number"], each["error"]) for each in letter["failures"]]
@@ -435,7 +435,7 @@ async def test_a_deleted_redelivery_is_reported() -> None:
         async with group.consume() as consumer:
             delivery = await anext(consumer)
             await group.pause()
-            await delivery.nack(0)
+            await delivery.nack("0s")
             await publish_events(client, 1, 10)
             await trim_to_ten_events(cluster, client)
             await group.resume()

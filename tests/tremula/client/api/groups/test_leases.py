@@ -51,7 +51,7 @@ def test_leases_of_in_flight_events_are_extended() -> None:
                 delivery = await anext(consumer)
                 await cluster.sleep(1.5)
                 assert delivery.is_valid
-                await delivery.extend(5_000)
+                await delivery.extend("5s")
                 await delivery.ack()
                 described = await client.group("slow").describe()
                 assert (described["completed"], described["dead_held"]) == (1, 0)
@@ -66,7 +66,7 @@ async def test_a_nacked_event_is_redelivered_after_its_delay(host_and_port: Endp
         client.group("sick").consume(auto_ack=False) as consumer,
     ):
         first = await anext(consumer)
-        await first.nack(100, "no")
+        await first.nack("100ms", "no")
         second = await anext(consumer)
         assert (second.attempt, second.revision) == (2, first.revision)
         await second.nack(None, "no again")

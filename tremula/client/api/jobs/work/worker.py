@@ -339,7 +339,7 @@ async def work(
     if isinstance(functions, JobDispatcher):
         policies = functions.policies
         is_async = {name: name in functions.async_names for name in policies or [None]}
-    grace_s = (in_ms("grace", how.get("grace", GRACE), None) or 0) / 1000
+    grace_s = (in_ms("grace", how.get("grace", GRACE)) or 0) / 1000
     concurrency = how.get("concurrency", ONE_BY_DEFAULT)
     with closing(ThreadExecutor(client, functions, asyncio_access)) as executor:
         jobs = Jobs(
