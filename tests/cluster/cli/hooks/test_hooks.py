@@ -22,7 +22,7 @@ from tremula.errors import Malformed, Rejected, Timeout, UnknownRequest
 from tremula.requests import REQUESTS, Kind
 
 MODULE = """
-from hooks.effects import put
+from tremula import put
 from tremula import hook
 
 
