@@ -1,4 +1,4 @@
-"""A task with job options. Release 0.4, which imports tasks.py, has none."""
+"""A task with job options."""
 
 import asyncio
 import logging

@@ -182,7 +182,7 @@ def test_a_fake_pool_replaces_its_callbacks() -> None:
 
 
 def test_an_asyncio_handler_can_call_a_trio_fake() -> None:
-    """Tests of earlier releases have such fakes."""
+    """Users' tests have such fakes."""
 
     async def scenario(cluster: Cluster, calls: list[str]) -> None:
         async with cluster.client() as client, client.watch("done/", "earliest") as changes:

@@ -372,7 +372,7 @@ def test_a_task_runs_only_from_its_declared_queue(tasks: Any) -> None:
 
 
 def test_an_override_from_before_the_upgrade_needs_no_signature(tasks: Any) -> None:
-    """Release 0.4 signed nothing."""
+    """Calls that were stored before the migration have no signature."""
     queue = backend.client.queue("default")
     queue.pause()
     job = backend.client.submit("default", tasks.only_in_b.module_path, {"enqueued_ms": 1})
@@ -394,7 +394,7 @@ for alias, queue in ("gpu", "default"), ("gpu", "a"), ("prefixed", "a"):
 
 
 def test_backends_and_prefixes_have_their_own_queues(tasks: Any) -> None:
-    """The tasks that release 0.4.0 has stored follow, also from a queue without a worker."""
+    """The tasks that are already stored follow, also from a queue without a worker."""
     release = {**os.environ, "PYTHONPATH": f"{os.environ['RELEASE_0_4']}:{Path.cwd()}"}
     command = [sys.executable, "-P", "-c", ENQUEUE_IN_SHARED_QUEUES]
     stored = subprocess.check_output(command, env=release, text=True).split()
