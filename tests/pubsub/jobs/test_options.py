@@ -9,7 +9,7 @@ from hooks.limits import HookLimits
 from pubsub.jobs import changes, queues
 from tests.pubsub.jobs.mail_queue import Queue
 from tremula.jobs.options import merge_job_options, parse_job_options
-from tremula.jobs.validation import JOB_OPTIONS_SINCE_12, upgrade_advice
+from tremula.jobs.validation import JOB_OPTIONS_SINCE_12
 
 DEFAULT_MS = [1_000, 10_000, 60_000, 600_000]
 
@@ -256,11 +256,10 @@ def test_a_tenants_job_does_not_overtake_its_key(version: int, order: list[int])
 
 @pytest.mark.parametrize("name", JOB_OPTIONS_SINCE_12)
 def test_earlier_entries_refuse_new_options_as_before(name: str) -> None:
-    """The advice is added outside the state machine."""
+    """The text of a rejection is replicated, so it has no advice."""
     options: Any = {name: 5}
     detail = Queue(11).try_submit(**options).detail
     assert "upgrade" not in detail
-    assert "cluster upgrade confirm" in str(upgrade_advice(detail))
 
 
 @pytest.mark.parametrize(
