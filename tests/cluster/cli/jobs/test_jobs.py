@@ -220,7 +220,7 @@ def test_waiting_without_a_timeout_lasts_until_the_job_ends(
     async def time_out_first(job: TrioJobHandle, **_: object) -> None:
         monkeypatch.setattr(TrioJobHandle, "wait", wait)
         try:
-            await wait(job, timeout_ms=1)
+            await wait(job, timeout="1ms")
         finally:
             await trio.to_thread.run_sync(complete)
 

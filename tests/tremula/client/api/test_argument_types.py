@@ -49,12 +49,12 @@ async def test_no_option_is_ignored() -> None:
         job = await client.submit("q", "job")
         revision = cluster.node.machine.revision
         for call in (
-            lambda: job.wait(timeout="1ms"),
-            lambda: job.change(delay="1ms"),
-            lambda: client.emit("t", 1, timeout="1ms"),
-            lambda: client.submit("q", "job", delay="1ms"),
-            lambda: client.submit("q", "job", delay=None),
-            lambda: client.queue("q").define(keep="1ms"),
+            lambda: job.wait(timeout_ms=1),
+            lambda: job.change(delay_ms=1),
+            lambda: client.emit("t", 1, timeout_ms=1),
+            lambda: client.submit("q", "job", delay_ms=1),
+            lambda: client.submit("q", "job", delay_ms=None),
+            lambda: client.queue("q").define(keep_ms=1),
         ):
             with pytest.raises((TypeError, tremula.Malformed), match="_ms"):
                 await call()

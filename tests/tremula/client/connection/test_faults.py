@@ -75,7 +75,7 @@ def start_put(client: TrioClient, timeout_ms: int) -> list[Any]:
     outcomes: list[Any] = []
 
     async def put() -> None:
-        outcomes.append(await outcome_of(client, "put", "k", b"1", timeout_ms=timeout_ms))
+        outcomes.append(await outcome_of(client, "put", "k", b"1", timeout=f"{timeout_ms}ms"))
 
     client.nursery.start_soon(put)
     return outcomes
@@ -446,7 +446,7 @@ async def test_calls_with_short_timeouts_leave_a_dead_link(driver: str) -> None:
     ):
         await client.put("k", b"0")
         firewall.drop_silently()
-        outcomes = [await outcome_of(client, "count", "", "", timeout_ms=40) for _ in range(10)]
+        outcomes = [await outcome_of(client, "count", "", "", timeout="40ms") for _ in range(10)]
         assert isinstance(outcomes[0], Timeout)
         assert outcomes[-1] == 1
 
