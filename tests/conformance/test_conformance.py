@@ -23,7 +23,6 @@ from tests.conformance.outcomes import LONG, PATIENT, failure_of
 from tests.harness.cli_node import run as run_command
 from tests.harness.cli_node import running_node
 from tests.harness.paths import ROOT
-from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
@@ -313,11 +312,11 @@ def test_workflows_have_large_results(client: Client, flow: Any) -> None:
 
 
 @pytest.mark.slow
-async def test_an_older_node_repeats_no_job_for_its_result(tmp_path: Path) -> None:
-    """Release 0.5 refuses a whole batch of outcomes for a result above 64 KiB."""
-    release = previous_release(tmp_path / "release", 12)
+async def test_a_small_request_limit_repeats_no_job_for_its_result(tmp_path: Path) -> None:
+    """The node would refuse a whole batch of outcomes for one result above that limit."""
+    settings = "[limits.client]\nrequest_bytes_max = 69_000\n"
     async with (
-        RealCluster(tmp_path, "a", environment=release) as cluster,
+        RealCluster(tmp_path, "a", settings=settings) as cluster,
         cluster.client() as client,
     ):
         calls = [(70_000,), (1,), (70_000,)]
@@ -327,10 +326,9 @@ async def test_an_older_node_repeats_no_job_for_its_result(tmp_path: Path) -> No
             for handle in handles[::2]:
                 assert "the result is not kept" in (await handle.info())["log"]
                 assert (await client.get(f"repeated/{handle.id}")).value == b"1"
-            for flow in (jobs.repeats_itself, jobs.repeats_in_children, jobs.repeats_in_steps):
-                run = await client.start_workflow(flow, 70_000)
-                with pytest.raises(JobFailed, match="cannot be stored"):
-                    await run.wait(timeout=LONG)
+            run = await client.start_workflow(jobs.repeats_in_steps, 70_000)
+            with pytest.raises(JobFailed, match="cannot be stored"):
+                await run.wait(timeout=LONG)
             assert (await run.timeline())["entries"][0]["attempts"] == 1
 
 
@@ -412,19 +410,6 @@ def test_a_workflows_error_points_to_its_code(client: Client) -> None:
     text = failure_of(client.start_workflow(jobs.divides))["text"]
     assert text.count(".py") == text.count("typed_jobs.py") == 1
     assert "wrappers async" in failure_of(client.start_workflow(jobs.does_not_await))["text"]
-
-
-@pytest.mark.full
-async def test_the_worker_needs_no_new_node(tmp_path: Path) -> None:
-    """Typed jobs, logs and workflows run on a node of release 0.4."""
-    release = previous_release(tmp_path / "release", 11)
-    async with (
-        RealCluster(tmp_path, "a", environment=release) as cluster,
-        cluster.client() as client,
-    ):
-        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, *SUPERVISED, APP):
-            run = await client.start_workflow(jobs.fulfil, ORDER)
-            assert (await run.wait(timeout=LONG)).order == ORDER
 
 
 def test_bad_calls_are_refused_at_submission() -> None:

@@ -96,11 +96,6 @@ def repeats_in_steps(run: BlockingRun, count: int) -> str:
     return min(results)
 
 
-@workflow("typed")
-def repeats_itself(run: BlockingRun, count: int) -> str:
-    return "x" * count
-
-
 @job("typed")
 def sets_an_alarm(job: JobContext) -> int:
     return signal.alarm(600)

@@ -87,7 +87,7 @@ WORKFLOW_MUTANTS = [
         STUCK, pinned=QUIET,
     ),
     Mutant(
-        edit("a_cleanup_is_not_marked", Cleanups.needs_mark, "return is_new and", "return 0 and"),
+        edit("a_cleanup_is_not_marked", Cleanups.needs_mark, "return call in", "return 0 and"),
         SHIPPED, pinned=QUIET,
     ),
     Mutant(
