@@ -222,7 +222,7 @@ async def test_webhooks_from_before_they_slept_keep_their_backlog(tmp_path: Path
 
 WITH_0_2 = """
 import sys
-from tremula.client.blocking import open_client
+from cluster.node.hooks.client import open_client
 
 with open_client(sys.argv[1]) as client:
     for name in ("live", "held"):
