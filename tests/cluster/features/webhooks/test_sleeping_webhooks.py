@@ -202,7 +202,7 @@ async def test_webhooks_from_before_they_slept_keep_their_backlog(tmp_path: Path
         async with cluster:
             command = [sys.executable, "-c", WITH_0_2, str(cluster.endpoint("a")), receiver.url]
             await trio.run_process(command, env=os.environ | old)
-            await cluster.stop(*cluster.nodes)
+            await cluster.kill(*cluster.nodes)
             for node in cluster.nodes.values():
                 node.environment = {}
             await cluster.start(*cluster.nodes)
@@ -222,7 +222,7 @@ async def test_webhooks_from_before_they_slept_keep_their_backlog(tmp_path: Path
 
 WITH_0_2 = """
 import sys
-from cluster.node.hooks.client import open_client
+from cluster.client.blocking import open_client
 
 with open_client(sys.argv[1]) as client:
     for name in ("live", "held"):
