@@ -13,7 +13,7 @@ def run_pytest(
 ) -> tuple[int, str]:
     """Run pytest with this checkout's plugin in a subprocess; return its exit code and output."""
     plugins = ["-p", "no:tremula", "-p", plugin, "-p", "no:cacheprovider"]
-    plugins += ["-p", "no:schemathesis", "-p", "no:hypothesispytest"]  # slow to import
+    plugins += ["-p", "no:hypothesispytest"]  # slow to import
     # Do not pass on the settings of the outer pytest or its workers.
     outer = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""Install and find the programs that the tests run: those written for etcd, and Prometheus.
+"""Install and find the programs that the tests run: those written for etcd, and tools.
 
     ./dev programs [NAME...]
 
@@ -38,6 +38,7 @@ PACKAGES: Final[dict[str, Package | NpmPackage]] = {
     "traefik": Package(conda=("traefik=3.7",)),
     "coredns": Package(conda=("coredns=1.8",)),
     "prometheus": Package(conda=("prometheus=2.34",)),
+    "schemathesis": Package(pypi=("schemathesis==4.*",)),  # it needs an older jsonschema-rs
     "dnspython": Package(pypi=("dnspython==2.*",)),
     "postgresql": Package(conda=("postgresql=18",)),
     "patroni": Package(pypi=("patroni[etcd3]==4.*", "psycopg[binary]==3.*")),

@@ -14,6 +14,7 @@ from cluster.gateway.pages.openapi import document
 from cluster.gateway.routes.table import ROUTES
 from tests.cluster.gateway.http_client import Api
 from tests.harness.cli_node import running_node
+from tests.harness.etcd.programs import program
 from tests.harness.gateways import gateway_process
 from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
@@ -102,7 +103,7 @@ def test_the_gateway_conforms_to_the_document(api: Api, token: str) -> None:
     ):
         assert api(method, path, fields, Authorization=bearer).status < 300
     command = [
-        Path(sys.executable).with_name("st"), "--config-file", HERE / "schemathesis.toml", "run",
+        program("schemathesis", "st"), "--config-file", HERE / "schemathesis.toml", "run",
         f"http://127.0.0.1:{api.port}/api/v1/openapi.json", "--exclude-path", "/events/stream",
         "--header", f"Authorization: {bearer}", "--checks", ",".join(CHECKS),
         "--phases", "coverage,fuzzing", "--max-examples", EXAMPLES,
