@@ -109,6 +109,9 @@ def handlers(r: Recorder) -> None:
     r.cli("hook trigger orders.created 1")
     r.cli("hook replay audit {revision}..{revision}")
     r.cli("hook disable audit --reason test")
+    r.run("pub orders.created 3")
+    r.wait(lambda: "its events wait" in r.run("hook info audit --json").stdout)
+    r.run("hook info audit")  # only a handler that is stuck has the field `stuck`
     r.cli("hook enable audit")
     r.http("POST /handlers/audit/disable", {"reason": "test"})
     r.http("POST /handlers/audit/enable")
