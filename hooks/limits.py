@@ -5,7 +5,7 @@ node are configurable fields of `HookLimits`, which checks the relations between
 """
 
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from tremula.jobs import backoff
 from tremula.limits.events import (
@@ -17,7 +17,6 @@ from tremula.limits.events import (
     SESSION_TTL_MS_MIN,
 )
 
-Number = TypeVar("Number", int, float)
 KIB = 1024
 MIB = 1024 * 1024
 
@@ -127,7 +126,7 @@ assert SCHEMA_BYTES_MAX < VETO_BYTES_MAX, "no rule with a schema could be regist
 assert CONDITION_BYTES_MAX < POLICY_BYTES_MAX, "no policy with a condition could be registered"
 
 
-def limit(default: Number, description: str) -> Number:
+def limit[Number: (int, float)](default: Number, description: str) -> Number:
     """Declare a dataclass field as a key of the `[limits]` section."""
     return field(default=default, metadata={"description": description})
 

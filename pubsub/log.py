@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from operator import attrgetter
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import apsw
 import msgpack
@@ -55,8 +55,6 @@ _size_of: Final = attrgetter("size_bytes")
 _NIL: Final = b"\xc0"
 _TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) + 5  # packed size
 _DECODING_ERRORS: Final = (msgpack.UnpackException, LookupError, TypeError, ValueError)
-
-T = TypeVar("T")
 
 
 class MalformedBatch(Exception):
@@ -429,7 +427,7 @@ def replace_data(
     return resized
 
 
-class RecentBatches(Generic[T]):
+class RecentBatches[T]:
     """An LRU cache of the result of `convert` for large stored batches.
 
     The members of a group read the same backlog at about the same time, each in several steps.

@@ -6,14 +6,11 @@ segment, and follows only the prefixes with which a stored pattern begins.
 """
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 from tremula.events.topics import OUTPUT_TOPIC, split_patterns
 
-V = TypeVar("V", bound=Hashable)
 
-
-class PatternIndex(Generic[V]):
+class PatternIndex[V: Hashable]:
     """A set of (pattern, value) pairs, searched as a trie of segments. Patterns must be valid."""
 
     def __init__(self) -> None:

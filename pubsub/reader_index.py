@@ -4,16 +4,13 @@ This module must not know what a reader is, or whether an event is published.
 """
 
 from collections.abc import Hashable, Iterator
-from typing import Generic, TypeVar
 
 from pubsub.pattern_index import PatternIndex
 from tremula.events.topics import Pattern
 from tremula.limits.events import TOPIC_MATCHES_CACHED_MAX
 
-R = TypeVar("R", bound=Hashable)
 
-
-class _Readers(Generic[R]):
+class _Readers[R: Hashable]:
     """The readers of one pattern, by the key or the key prefix that they require."""
 
     __slots__ = ("by_key", "by_prefix", "lengths")
@@ -24,7 +21,7 @@ class _Readers(Generic[R]):
         self.lengths: tuple[int, ...] = ()  # distinct prefix lengths: one lookup for each
 
 
-class ReaderIndex(Generic[R]):
+class ReaderIndex[R: Hashable]:
     """An index of readers by topic pattern, and by key or key prefix."""
 
     def __init__(self) -> None:
@@ -83,7 +80,7 @@ class ReaderIndex(Generic[R]):
         return found
 
 
-def _discard(table: dict[str, dict[R, None]], name: str, reader: R) -> bool:
+def _discard[R: Hashable](table: dict[str, dict[R, None]], name: str, reader: R) -> bool:
     """Remove a reader from an entry, and return whether that was the entry's last one."""
     del table[name][reader]
     if table[name]:
@@ -92,5 +89,5 @@ def _discard(table: dict[str, dict[R, None]], name: str, reader: R) -> bool:
     return True
 
 
-def _lengths(readers: _Readers[R]) -> tuple[int, ...]:
+def _lengths[R: Hashable](readers: _Readers[R]) -> tuple[int, ...]:
     return tuple(sorted({len(prefix) for prefix in readers.by_prefix}))

@@ -17,10 +17,7 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Final,
-    Generic,
-    ParamSpec,
     SupportsIndex,
-    TypeVar,
     Unpack,
     cast,
     overload,
@@ -37,8 +34,6 @@ if TYPE_CHECKING:  # every client imports this module
     from tremula.events.event import Event
     from tremula.jobs.options import JobOptions
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 REPLY_MS: Final = 60_000
 """The default time within which a request can be answered."""
@@ -82,7 +77,7 @@ Effects = Effect | list[Effect]
 
 
 @dataclass(frozen=True)
-class WithEffects(Generic[T]):
+class WithEffects[T]:
     """The result of a job, a step or a workflow, and effects that commit with it."""
 
     result: T  # the value that the caller receives
@@ -232,7 +227,7 @@ def submit(
     **options: Unpack[JobOptions],
 ) -> Effect: ...
 @overload
-def submit(function: Submittable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Effect: ...
+def submit[**P](function: Submittable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Effect: ...
 @shows_first_overload
 def submit(*args: Any, **kwargs: Any) -> Effect:
     """Submit a job, as `submit(send, order)` or `submit("mail", "send", payload, delay="10m")`.

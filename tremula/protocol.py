@@ -12,7 +12,7 @@ of nesting.
 from collections.abc import Callable, Sequence, Sized
 from functools import partial, wraps
 from itertools import islice
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 import msgpack
 
@@ -30,9 +30,6 @@ from tremula.net.plaintext import ALERT, SPEAKS_TLS
 from tremula.requests import REQUESTS
 from tremula.values.traceparent import validate_traceparent
 from tremula.version import OLDEST_PEER
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 MAGIC: Final = "tremula"
 VERSIONS: Final = (1,)  # newest first
@@ -352,7 +349,7 @@ META_NAMESPACE: Final = 7
 META_SOURCE: Final = 8
 
 
-def raises_malformed(make: Callable[P, T]) -> Callable[P, T]:
+def raises_malformed[**P, T](make: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function so that invalid arguments raise Malformed."""
 
     @wraps(make)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, field, fields, replace
 from functools import partial
 from pathlib import PurePath
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from hooks.configuration.spellings import Spelling, duration_for
 from hooks.configuration.terms import Path, Problem
@@ -21,7 +21,6 @@ from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.events.topics import closest
 from tremula.values.units import format_duration
 
-T = TypeVar("T")
 _PROBLEMS_MAX: Final = 100  # of one table, which a client can send with thousands of wrong keys
 _SUGGESTIONS_MAX: Final = 8  # each takes about 2 ms
 _KEYS_LISTED_MAX: Final = 16  # an error lists the valid keys only if there are few
@@ -97,7 +96,7 @@ class ConfigKey(NamedTuple):
     accepts_field_name: bool = False  # a file may also name the field, instead of the spelling
 
 
-def setting(
+def setting[T](
     parser: Parser,
     default: T,
     description: str,
@@ -157,7 +156,7 @@ def respell(table: dict[str, object], keys: Mapping[str, ConfigKey]) -> dict[str
     return problems
 
 
-def resolve_paths(section: T, folder: str | PurePath) -> T:
+def resolve_paths[T](section: T, folder: str | PurePath) -> T:
     """Return a copy of a dataclass with its relative paths resolved against `folder`."""
     original: Any = section
     paths = {

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from ipaddress import IPv6Address, ip_address
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.file_settings import MEMBERS, FileSettings, Renderer
@@ -25,8 +25,6 @@ _NAMES_MAX: Final = 32  # per address
 _LABELS_MAX: Final = 32
 _LABEL_BYTES_MAX: Final = 1_024
 _EXCERPT_CHARS: Final = 60  # how many characters of a value an error message shows
-
-T = TypeVar("T")
 
 
 class NamedValue(NamedTuple):
@@ -56,7 +54,7 @@ def render(handler: HandlerDefinition, entries: Iterable[NamedValue]) -> Renderi
     return _file_sd(settings, sorted(entries))
 
 
-def _split_valid(
+def _split_valid[T](
     entries: Sequence[NamedValue], read: Callable[[NamedValue], T]
 ) -> tuple[list[T], tuple[tuple[str, str], ...]]:
     """Return the entries that `read` accepts, and the name and reason for each of the others."""

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from math import inf
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 import trio._core._run as trio_run
@@ -26,7 +26,6 @@ from tremula.runtime.calls import tracebacks
 
 of_trio.check_for_simulator(MockClock())
 
-T = TypeVar("T")
 
 _HOST: ContextVar[str] = ContextVar("host", default="")
 
@@ -166,7 +165,7 @@ class Scheduler(trio.abc.Instrument):
             self._clock.jump(seconds)
             self._deadlines.expire(self._now())  # saves an empty turn of the run loop
 
-    def run(self, seed: int, main: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, seed: int, main: Callable[[], Awaitable[T]]) -> T:
         """Run `main` on a clock that jumps to the next deadline as soon as every task waits."""
 
         async def begin() -> T:
@@ -218,7 +217,7 @@ class Scheduler(trio.abc.Instrument):
         """
         return max(self._now(), self._busy_until.get(host or _HOST.get(), 0.0))
 
-    def run_as_thread(self, work: Callable[[], T]) -> tuple[T, float]:
+    def run_as_thread[T](self, work: Callable[[], T]) -> tuple[T, float]:
         """Run work as if in a thread. Return its result and the virtual time that it took."""
         before = self._ahead_s
         try:

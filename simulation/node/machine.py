@@ -14,7 +14,7 @@ import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from random import Random
-from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
+from typing import NamedTuple, Protocol
 
 import apsw
 import trio
@@ -40,9 +40,6 @@ from tremula.runtime.loading.registry import Registry
 
 RESERVE_BYTES = 8 << 20  # per disk; small, so that a disk fills up soon
 PEER_PORT, CLIENT_PORT, HTTP_PORT = 7471, 7470, 7472
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 
 class NodeObserver(Protocol):
@@ -84,7 +81,9 @@ class SimulatedPorts:
         await trio.lowlevel.checkpoint()
         raise OSError(f"{host}: the simulator has no DNS")
 
-    async def _run_blocking(self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    async def _run_blocking[*Arguments, T](
+        self, function: Callable[[*Arguments], T], *arguments: *Arguments
+    ) -> T:
         """Simulate a worker thread, whose disk waits block only those who need its locks."""
         disk = self._machine.disk
         with disk.in_thread():

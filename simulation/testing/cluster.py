@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from inspect import isawaitable
 from itertools import combinations
-from typing import Any, TypeVar, cast, overload
+from typing import Any, cast, overload
 
 import trio
 
@@ -28,8 +28,6 @@ from tremula.client import TrioClient
 from tremula.events.event import Event
 from tremula.events.topics import Pattern, closest
 from tremula.values.units import EXPECTED_DURATION, Duration, in_seconds
-
-T = TypeVar("T")
 
 TIMEOUT_S = 30.0
 
@@ -105,11 +103,11 @@ class Cluster:
         return self.leader
 
     @overload
-    async def eventually(
+    async def eventually[T](
         self, condition: Callable[[], Awaitable[T]], within_s: float = ..., what: str = ...
     ) -> T: ...
     @overload
-    async def eventually(
+    async def eventually[T](
         self, condition: Callable[[], T], within_s: float = ..., what: str = ...
     ) -> T: ...
     async def eventually(
@@ -130,7 +128,7 @@ class Cluster:
         on_its_loop = check if loop is None else partial(loop.run, check)
         return await in_trio(partial(self._poll, on_its_loop, within_s, what))
 
-    async def _poll(self, check: Callable[[], Awaitable[T]], within_s: float, what: str) -> T:
+    async def _poll[T](self, check: Callable[[], Awaitable[T]], within_s: float, what: str) -> T:
         __tracebackhide__ = True
         last: AssertionError | None = None
         with trio.move_on_after(within_s):

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import outcome
 import trio
@@ -27,7 +27,6 @@ from tremula.runtime.tasks.callables import resolve
 from tremula.runtime.tasks.callback_result import CallbackResult
 from tremula.workflows.runtimes.blocking import CALL_IN_LOOP
 
-T = TypeVar("T")
 When = Literal["before", "after"]
 
 LATENCY_S = (0.001, 0.02)
@@ -62,7 +61,7 @@ class ExternalSystems:
         self._loops: dict[str, Loop] = {}  # by the name of a call
         self._asyncio: VirtualLoop | None = None
 
-    async def run_on(self, loop: Loop, function: Callable[[], Awaitable[T]]) -> T:
+    async def run_on[T](self, loop: Loop, function: Callable[[], Awaitable[T]]) -> T:
         """Await a fake or the scenario. They share an asyncio loop, which no fault affects."""
         __tracebackhide__ = True
         if loop == "trio":

@@ -21,7 +21,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import apsw
 import trio
@@ -57,9 +57,6 @@ from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.project import Loop
 from tremula.runtime.tasks.callables import errors_in
-
-C = TypeVar("C")
-T = TypeVar("T")
 
 READY_S = 30.0
 """Virtual seconds within which the cluster must form and its handlers must own their partitions."""
@@ -116,7 +113,7 @@ class ScenarioRun(Hosts):
 
     # --- life cycle ---
 
-    def play(self, cluster: C, scenario: Callable[[C], Awaitable[T]], limit_s: float) -> T:
+    def play[C, T](self, cluster: C, scenario: Callable[[C], Awaitable[T]], limit_s: float) -> T:
         """Simulate the run. Raise the scenario's error, or any other that occurred meanwhile."""
         __tracebackhide__ = True
         state = global_random.getstate()
@@ -181,7 +178,7 @@ class ScenarioRun(Hosts):
             return
         raise AssertionError(f"the cluster was not ready within {READY_S:.0f} virtual s")
 
-    async def _run_with_timeout(self, limit_s: float, scenario: Awaitable[T]) -> T:
+    async def _run_with_timeout[T](self, limit_s: float, scenario: Awaitable[T]) -> T:
         __tracebackhide__ = True
         with trio.move_on_after(limit_s) as self.time_limit:
             return await scenario

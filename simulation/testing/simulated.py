@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from string import ascii_lowercase
 from types import ModuleType
-from typing import TypeVar, get_args
+from typing import get_args
 
 import apsw
 import trio
@@ -20,8 +20,6 @@ from simulation.testing.step_crashes import crashing_steps
 from simulation.testing.time_skipping import skip_operation
 from simulation.testing.virtual_loop import repeatable_asyncio
 from tremula.runtime.project import Loop
-
-T = TypeVar("T")
 
 NODES_MAX = 9
 LIMIT_S = 600.0
@@ -46,7 +44,7 @@ class SimulatedCluster:
         self._runs = 0
         self._last: ScenarioRun | None = None
 
-    def run(
+    def run[T](
         self,
         scenario: Callable[[Cluster], Awaitable[T]],
         *,

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from itertools import count
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 from unittest.mock import patch
 
 import outcome
@@ -25,7 +25,6 @@ from tremula.runtime.tasks import causes
 
 of_asyncio.check_for_simulator()
 
-T = TypeVar("T")
 
 CLEANUP_S: Final = 30.0
 """Virtual seconds for which a cancelled function may clean up before it is abandoned."""
@@ -88,7 +87,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     # --- between trio and asyncio ---
 
-    async def run(self, function: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """Await a function on this loop, from trio. A cancellation waits for its cleanup."""
         __tracebackhide__ = True
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -110,7 +109,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             await trio.lowlevel.checkpoint_if_cancelled()
             raise RuntimeError("the function's asyncio task was cancelled") from error
 
-    async def run_in_trio(self, function: Callable[[], Awaitable[T]]) -> T:
+    async def run_in_trio[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """Await a trio function on this host, from a task of this loop."""
         __tracebackhide__ = True
         ended: asyncio.Future[outcome.Outcome[T]] = self.create_future()
@@ -267,7 +266,7 @@ def current_loop() -> VirtualLoop | None:
     return loop if isinstance(loop, VirtualLoop) else None
 
 
-async def in_trio(function: Callable[[], Awaitable[T]]) -> T:
+async def in_trio[T](function: Callable[[], Awaitable[T]]) -> T:
     """Await a trio function from trio or from asyncio."""
     __tracebackhide__ = True
     loop = current_loop()

@@ -11,7 +11,7 @@ wait for a later event that would follow it, and then check.
 import inspect
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -22,12 +22,11 @@ it is long enough for a busy machine. Use it for sockets, threads and subprocess
 POLL_S_MIN: Final = 0.001
 POLL_S_MAX: Final = 0.02
 
-T = TypeVar("T")
 Description = str | Callable[[], str]
 """What is awaited. A function is called only after a timeout, so it can include recent logs."""
 
 
-async def until(
+async def until[T](
     condition: Callable[[], Awaitable[T | None] | T | None],
     description: Description = "",
     *,
@@ -52,7 +51,7 @@ async def until(
     raise AssertionError(_timeout_message(condition, description, timeout_s, last))
 
 
-def until_sync(
+def until_sync[T](
     condition: Callable[[], T | None],
     description: Description = "",
     *,

@@ -21,12 +21,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import asynccontextmanager, suppress
 from functools import partial, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Self, Unpack, overload
 
 from tremula.client.api.client import TrioClient
 from tremula.client.api.events.request_reply import AsyncCallTypes
 from tremula.client.api.groups.consumer import Consumer
-from tremula.client.api.jobs import Input, Result_co, T, TrioJobHandle
+from tremula.client.api.jobs import TrioJobHandle
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.client.api.jobs.handle import TrioJob
 from tremula.client.api.jobs.options import Functions, HookSource, HookWorking, Working
@@ -75,8 +75,6 @@ if TYPE_CHECKING:
     from tremula.jobs.functions import Submittable
     from tremula.jobs.options import JobOptions
     from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
-
-P = ParamSpec("P")
 
 
 async def _wake_periodically() -> None:
@@ -224,19 +222,19 @@ class AsyncioJobs(JobsFacade[AsyncioJob]):
     aclose = async_method(Jobs.aclose)
 
 
-class AsyncioJobHandle(JobHandleFacade, AsyncioForm, Generic[Result_co]):
+class AsyncioJobHandle[Result = Any](JobHandleFacade, AsyncioForm):
     """A job that was submitted; see `TrioJobHandle`."""
 
     if TYPE_CHECKING:
 
-        async def wait(self, **wait: Unpack[TimeoutOptions]) -> Result_co: ...
+        async def wait(self, **wait: Unpack[TimeoutOptions]) -> Result: ...
 
 
 class AsyncioQueue(QueueFacade, AsyncioForm):
     """A queue; see `tremula.client.api.jobs.Queue`."""
 
 
-def _submit_method(
+def _submit_method[**P](
     method: Callable[Concatenate[TrioClient, P], Awaitable[TrioJobHandle]],
 ) -> Callable[Concatenate[AsyncioClient, P], Coroutine[Any, Any, AsyncioJobHandle]]:
     """Wrap a method that returns a job handle."""
@@ -285,7 +283,7 @@ class AsyncioClient(
             self, key: str, *, level: str = ..., **wait: Unpack[TimeoutOptions]
         ) -> Entry | None: ...
         @overload
-        async def get(
+        async def get[T](
             self, key: str, type: type[T], *, level: str = ..., **wait: Unpack[TimeoutOptions]
         ) -> T | None: ...
         @overload
@@ -307,13 +305,13 @@ class AsyncioClient(
             **options: Unpack[JobOptions],
         ) -> AsyncioJobHandle[Any]: ...
         @overload
-        async def submit(
+        async def submit[**P, T](
             self, function: Submittable[P, T], /, *args: P.args, **kwargs: P.kwargs
         ) -> AsyncioJobHandle[T]: ...
         async def submit(self, /, *args: Any, **kwargs: Any) -> Any: ...
 
         @overload
-        async def start_workflow(
+        async def start_workflow[Input, T](
             self,
             target: TypedTarget[Input, T],
             input: Input,
@@ -322,7 +320,7 @@ class AsyncioClient(
             **options: Unpack[JobOptions],
         ) -> AsyncioJobHandle[T]: ...
         @overload
-        async def start_workflow(
+        async def start_workflow[T](
             self,
             target: TargetWithoutInput[T],
             *,
@@ -341,7 +339,7 @@ class AsyncioClient(
         async def start_workflow(self, *args: Any, **kwargs: Any) -> Any: ...
 
         @overload
-        async def find_run(
+        async def find_run[T](
             self, target: TypedTarget[Any, T], id: str, **wait: Unpack[TimeoutOptions]
         ) -> AsyncioJobHandle[T]: ...
         @overload

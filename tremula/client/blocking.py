@@ -22,12 +22,12 @@ from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from importlib import import_module
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Self, Unpack, overload
 
 from tremula.client.api.client import TrioClient
 from tremula.client.api.events.request_reply import BlockingCallTypes
 from tremula.client.api.groups.consumer import Consumer
-from tremula.client.api.jobs import Input, Result_co, T, TrioJobHandle
+from tremula.client.api.jobs import TrioJobHandle
 from tremula.client.api.jobs.options import Functions, HookSource, HookWorking, Working
 from tremula.client.api.leases.lease import TrioLease
 from tremula.client.api.leases.requests import LeaseOrId
@@ -70,8 +70,6 @@ if TYPE_CHECKING:  # most programs never need them
     from tremula.records.indexes import Codec, Index
     from tremula.records.tuples import Key, Subspace
     from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
-
-P = ParamSpec("P")
 
 
 def _load(name: str) -> Any:
@@ -205,19 +203,19 @@ class BlockingTokens(TokensFacade, BlockingForm):
     """Tokens and roles; see `tremula.client.api.admin.tokens.Tokens`."""
 
 
-class BlockingJobHandle(JobHandleFacade, BlockingForm, Generic[Result_co]):
+class BlockingJobHandle[Result = Any](JobHandleFacade, BlockingForm):
     """A job that was submitted; see `TrioJobHandle`."""
 
     if TYPE_CHECKING:
 
-        def wait(self, **wait: Unpack[TimeoutOptions]) -> Result_co: ...
+        def wait(self, **wait: Unpack[TimeoutOptions]) -> Result: ...
 
 
 class BlockingQueue(QueueFacade, BlockingForm):
     """A queue; see `tremula.client.api.jobs.Queue`."""
 
 
-def _submit_method(
+def _submit_method[**P](
     method: Callable[Concatenate[TrioClient, P], Awaitable[TrioJobHandle]],
 ) -> Callable[Concatenate[BlockingClient, P], BlockingJobHandle]:
     """Wrap a method that returns a job handle."""
@@ -268,7 +266,7 @@ class BlockingClient(
             self, key: str, *, level: str = ..., **wait: Unpack[TimeoutOptions]
         ) -> Entry | None: ...
         @overload
-        def get(
+        def get[T](
             self, key: str, type: type[T], *, level: str = ..., **wait: Unpack[TimeoutOptions]
         ) -> T | None: ...
         @overload
@@ -290,13 +288,13 @@ class BlockingClient(
             **options: Unpack[JobOptions],
         ) -> BlockingJobHandle[Any]: ...
         @overload
-        def submit(
+        def submit[**P, T](
             self, function: Submittable[P, T], /, *args: P.args, **kwargs: P.kwargs
         ) -> BlockingJobHandle[T]: ...
         def submit(self, /, *args: Any, **kwargs: Any) -> Any: ...
 
         @overload
-        def start_workflow(
+        def start_workflow[Input, T](
             self,
             target: TypedTarget[Input, T],
             input: Input,
@@ -305,7 +303,7 @@ class BlockingClient(
             **options: Unpack[JobOptions],
         ) -> BlockingJobHandle[T]: ...
         @overload
-        def start_workflow(
+        def start_workflow[T](
             self,
             target: TargetWithoutInput[T],
             *,
@@ -324,7 +322,7 @@ class BlockingClient(
         def start_workflow(self, *args: Any, **kwargs: Any) -> Any: ...
 
         @overload
-        def find_run(
+        def find_run[T](
             self, target: TypedTarget[Any, T], id: str, **wait: Unpack[TimeoutOptions]
         ) -> BlockingJobHandle[T]: ...
         @overload

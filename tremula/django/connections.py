@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from django import db
 from django.conf import settings
@@ -14,8 +14,6 @@ from django.db.transaction import TransactionManagementError
 from tremula.outbox.transactions import commits_immediately
 from tremula.private_names.of_asyncio import default_executor_of
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Around = Callable[[], AbstractContextManager[None]]
 
 
@@ -93,7 +91,9 @@ class _CheckingExecutor(ThreadPoolExecutor):
         self._around = around
         self._previous = previous  # the program may have chosen its size
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](
+        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Future[T]:
         def call() -> T:
             with self._around():
                 return function(*args, **kwargs)

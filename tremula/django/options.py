@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from inspect import signature
-from typing import Any, TypeVar, Unpack, cast
+from typing import Any, Unpack, cast
 
 from django.conf import settings
 from django.db import transaction
@@ -16,8 +16,6 @@ from tremula.django.framework import TASK_TYPES, base
 from tremula.jobs.options import JobOptions, check_default_options, merge_job_options
 from tremula.jobs.periodic import NO_SCHEDULES, Schedule, Schedules, encode_schedules
 from tremula.runtime.api.decorators import exception_classes
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +32,7 @@ class TaskContext(base.TaskContext):
     job: Any  # a tremula.JobContext, as for `context.job.progress(50)`
 
 
-def job_options(
+def job_options[T](
     *,
     retry_on: Iterable[type[BaseException]] | None = None,
     schedule: Schedules | None = None,
@@ -71,7 +69,7 @@ def _scheduled_payload(task: Any, schedule: Schedule) -> dict[str, Any]:
     }
 
 
-def with_options(task: T, /, **options: Unpack[JobOptions]) -> T:
+def with_options[T](task: T, /, **options: Unpack[JobOptions]) -> T:
     """Return a copy of a task with more options: `with_options(send, tenant="acme").enqueue()`."""
     if not isinstance(task, TASK_TYPES):
         raise TypeError(f"expected a task, got {task!r}: put @job_options above @task")

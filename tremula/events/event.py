@@ -13,7 +13,7 @@ The revision, time, log index and ordinal are not stored with the event. They co
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgpack
 
@@ -377,9 +377,6 @@ class Event(NamedTuple):
         return self.data[position] if position < len(self.data) else None
 
 
-E = TypeVar("E", bound=Event)
-
-
 def array_header(count: int) -> bytes:
     """Return the msgpack header for an array of `count` items."""
     if count < 16:
@@ -405,7 +402,7 @@ def decode(
     return decode_next(Event, unpacker, ordinals, first_revision, log_index, wall_ms, events_max)
 
 
-def decode_next(
+def decode_next[E: Event](
     kind: type[E],
     unpacker: msgpack.Unpacker,
     ordinals: Iterable[int],

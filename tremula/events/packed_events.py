@@ -4,7 +4,7 @@ from typing import Annotated, NamedTuple
 
 import msgpack
 
-from tremula.events.event import E, decode_next, topic_name
+from tremula.events.event import Event, decode_next, topic_name
 from tremula.values.doc import Doc
 
 
@@ -18,7 +18,7 @@ class PackedEvents(NamedTuple):
     log_index: int
     wall_ms: Annotated[int, Doc("Milliseconds since 1970.")]
 
-    def decode(self, kind: type[E]) -> list[E]:
+    def decode[E: Event](self, kind: type[E]) -> list[E]:
         """Return the events as they are after the native protocol: nested arrays are lists."""
         batch = self.first_revision, self.log_index, self.wall_ms
         return decode_next(

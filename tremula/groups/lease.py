@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import islice
 from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from tremula.groups.cursor import Verdict
 from tremula.groups.steps import verdict_steps
@@ -30,9 +30,8 @@ QUICK_S: Final = 0.25
 """A member that handles a fetch within this time may double its prefetch."""
 SETTLE_BYTES_MAX: Final = 2 * 1024 * 1024
 
-W = TypeVar("W")
 
-QueuedVerdict = tuple[list[Any], Verdict | None, W | None]
+type QueuedVerdict[W] = tuple[list[Any], Verdict | None, W | None]
 """A pending item of `group.settle`: `[revision, token, verdict, argument]`, its effects, and the
 caller that waits for the result."""
 
@@ -69,7 +68,7 @@ class EventsLease(MemberLease):
         self.is_extending = False
 
 
-class LeasedEvents(Generic[W]):
+class LeasedEvents[W]:
     """The in-flight events of a member of a competing group, and its unsent verdicts."""
 
     def __init__(self, events_max: int, lease_s: float, *, grows_to: int = 0) -> None:
@@ -237,7 +236,7 @@ class LeasedEvents(Generic[W]):
         return batch
 
 
-def first_batch(unsent: Iterable[QueuedVerdict[W]]) -> list[QueuedVerdict[W]]:
+def first_batch[W](unsent: Iterable[QueuedVerdict[W]]) -> list[QueuedVerdict[W]]:
     """Return as many verdicts as fit into one request, with each event at most once."""
     batch: dict[int, QueuedVerdict[W]] = {}
     size = steps = 0
@@ -264,7 +263,7 @@ def as_verdicts(acks: Iterable[tuple[int, list[int]]]) -> list[QueuedVerdict[Any
     ]
 
 
-class LeasedJobs(LeasedEvents[W]):
+class LeasedJobs[W](LeasedEvents[W]):
     """The leases of a worker with a fixed concurrency.
 
     It prefetches only jobs that it will start soon, estimated from recent run times, because other

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from types import MethodType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from tremula.jobs.arguments import Arguments
 from tremula.jobs.backoff import own_backoff
@@ -20,8 +20,6 @@ from tremula.jobs.parameters import is_decorated
 from tremula.jobs.periodic import NO_SCHEDULES, Schedule, Schedules, encode_schedules
 from tremula.jobs.retention import KEEP, ProjectKeep
 from tremula.jobs.routes import is_pattern
-
-Key = TypeVar("Key")
 
 _POLICY_OPTIONS: Final = ("timeout", "max_attempts", "backoff", "backoff_max")
 
@@ -92,7 +90,7 @@ def parse_policy(options: Mapping[str, Any]) -> Policy:
     )
 
 
-def with_keep(policies: Mapping[Key, Policy], of_project: ProjectKeep) -> dict[Key, Policy]:
+def with_keep[Key](policies: Mapping[Key, Policy], of_project: ProjectKeep) -> dict[Key, Policy]:
     """Add each function's own `keep`, or else the project's, to the options that it registers."""
     return {name: _with_keep(policy, of_project) for name, policy in policies.items()}
 

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, Unpack, get_overloads
+from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, get_overloads
 
 if TYPE_CHECKING:  # every client imports this module
     from tremula.jobs.options import JobOptions
 
-P = ParamSpec("P")
-Result_co = TypeVar("Result_co", covariant=True)
-Returned_co = TypeVar("Returned_co", covariant=True)
-F = TypeVar("F", bound=Callable[..., Any])
 
 DEFINITION: Final = "__tremula_job__"  # the attribute that has a function's `JobDefinition`
 WORKFLOW: Final = "__tremula_workflow__"  # the further attribute of a function with `@workflow`
 
 
-class Submittable(Protocol[P, Result_co]):
+class Submittable[**P, Result](Protocol):
     """A function with `@job`, or the result of its `using`."""
 
     def using(
@@ -26,32 +22,32 @@ class Submittable(Protocol[P, Result_co]):
         queue: str | None = None,
         headers: dict[str, str] | None = None,
         **options: Unpack[JobOptions],
-    ) -> Submittable[P, Result_co]:
+    ) -> Submittable[P, Result]:
         """Override options for one submission: `submit(send.using(delay="1m"), order)`."""
 
-    def __tremula_job_types__(self, /, *args: P.args, **kwargs: P.kwargs) -> Result_co:
+    def __tremula_job_types__(self, /, *args: P.args, **kwargs: P.kwargs) -> Result:
         """This exists only for type checkers."""
 
 
-class JobFunction(Submittable[P, Result_co], Protocol[P, Result_co, Returned_co]):
+class JobFunction[**P, Result, Returned](Submittable[P, Result], Protocol):
     """A function with `@job`. Calling it directly runs only its own code."""
 
     __name__: str
 
-    def __call__(self, job: Any, /, *args: P.args, **kwargs: P.kwargs) -> Returned_co: ...
+    def __call__(self, job: Any, /, *args: P.args, **kwargs: P.kwargs) -> Returned: ...
 
 
-def shows_first_overload(function: F) -> F:
+def shows_first_overload[F: Callable[..., Any]](function: F) -> F:
     """Make `help` and the reference show a function's first overload instead of `*args`."""
     return _show_overload(function, 0)
 
 
-def shows_last_overload(function: F) -> F:
+def shows_last_overload[F: Callable[..., Any]](function: F) -> F:
     """Like `shows_first_overload`, where the last one is the most general."""
     return _show_overload(function, -1)
 
 
-def _show_overload(function: F, index: int) -> F:
+def _show_overload[F: Callable[..., Any]](function: F, index: int) -> F:
     shown = get_overloads(function)[index]
     shown.__doc__ = function.__doc__
     function.__dict__["__wrapped__"] = shown

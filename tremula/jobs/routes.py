@@ -1,18 +1,15 @@
 """Find the function or the definition for a job by its name."""
 
 from collections.abc import Iterable
-from typing import Generic, TypeVar
 
 from tremula.events.topics import compiled
-
-T = TypeVar("T")
 
 
 def is_pattern(name: str) -> bool:
     return "*" in name or ">" in name
 
 
-class Routes(Generic[T]):
+class Routes[T]:
     """Values by a job's exact name, else by the first pattern that matches, else by None."""
 
     def __init__(self, routes: Iterable[tuple[str | None, T]]) -> None:

@@ -8,12 +8,10 @@ import ssl
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import monotonic
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from tremula.file_watch import Stamps, read_stamps
 from tremula.net.identity import CertificateError
-
-T = TypeVar("T")
 
 RETRY_S: Final = 2.0
 """Unusable files are tried again even if unchanged: the cause may be a clock or a descriptor."""
@@ -21,7 +19,7 @@ RETRY_S: Final = 2.0
 log: Final = logging.getLogger("tremula.tls")
 
 
-class Reloader(Generic[T]):
+class Reloader[T]:
     """A value that is loaded from files. Threads may share it; at worst both load the files."""
 
     def __init__(self, files: Sequence[Path], load: Callable[[T | None], T]) -> None:

@@ -5,16 +5,13 @@ rate of small requests.
 """
 
 import ssl
-from typing import Generic, TypeVar
 
 from tremula.net.channel import RECEIVE_BYTES, TcpChannel, TlsFailure
 from tremula.net.identity import host_in_certificate
 from tremula.net.tls_errors import explain_error, plaintext_response
 
-Tcp = TypeVar("Tcp", bound=TcpChannel)
 
-
-class TlsChannel(Generic[Tcp]):
+class TlsChannel[Tcp: TcpChannel]:
     """TLS over a `TcpChannel`. Complete the handshake before anything else."""
 
     __slots__ = ("_first_bytes", "_incoming", "_outgoing", "_tls", "tcp")

@@ -9,7 +9,7 @@ Each effect of `tremula` is available here, with the connection as its first arg
 
 from collections.abc import Callable
 from inspect import isfunction
-from typing import Any, Concatenate, ParamSpec, Unpack, overload
+from typing import Any, Concatenate, Unpack, overload
 
 import tremula
 from tremula import effects
@@ -26,8 +26,6 @@ from tremula.outbox.table import Table
 
 __all__ = ["OutboxError", "Relay", "Table", "add", "drop_schema", "inbox", "schema"]
 
-P = ParamSpec("P")
-
 
 def add(connection: Any, effect: Effect, /, *more: Effect) -> Any:
     """Write a row for each effect in the connection's transaction. Await it if that is async.
@@ -39,7 +37,7 @@ def add(connection: Any, effect: Effect, /, *more: Effect) -> Any:
     return insert(connection, "tremula_outbox (effect)", [*map(encode, (effect, *more))])
 
 
-def _writer(build: Callable[P, Effect]) -> Callable[Concatenate[Any, P], Any]:
+def _writer[**P](build: Callable[P, Effect]) -> Callable[Concatenate[Any, P], Any]:
     def write(connection: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         if isinstance(connection, str):
             raise TypeError(f"outbox.{build.__name__}: pass the session or connection first")
@@ -68,7 +66,7 @@ def submit(
     **options: Unpack[JobOptions],
 ) -> Any: ...
 @overload
-def submit(
+def submit[**P](
     connection: Any, function: Submittable[P, Any], /, *args: P.args, **kwargs: P.kwargs
 ) -> Any: ...
 def submit(connection: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -9,7 +9,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -29,10 +29,8 @@ from tremula.testing.fake_state import FakeState
 from tremula.values.expiries import resolve_mark
 from tremula.values.read_sets import CONFLICT
 
-R = TypeVar("R")
 
-
-class FakeAttempt(ABC, Generic[R]):
+class FakeAttempt[R](ABC):
     """One attempt, which ends with a record for the test. Implements `Clients`."""
 
     is_cancelled: Final = False
@@ -56,7 +54,7 @@ class FakeAttempt(ABC, Generic[R]):
     def record(self, outcome: Outcome) -> R:
         """Store how the attempt has ended. The caller holds the state's lock."""
 
-    def put_back(self) -> None:
+    def put_back(self) -> None:  # noqa: B027 (optional)
         """Let an attempt start again at once, after a conflict or a cancellation of its caller."""
 
     def call(self) -> Outcome | Awaitable[Outcome]:

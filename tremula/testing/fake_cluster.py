@@ -30,7 +30,7 @@ from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.tasks.callables import is_async
 from tremula.runtime.tasks.wrong_loop import WrongLoop
-from tremula.testing.fake_attempt import FakeAttempt, R
+from tremula.testing.fake_attempt import FakeAttempt
 from tremula.testing.fake_hooks import FakeHooks, HookRun
 from tremula.testing.fake_jobs import SubmittedJob
 from tremula.testing.fake_log import NO_TRACE, NOT_SUPPORTED, WriteCause
@@ -272,7 +272,7 @@ class FakeCluster:
             function = as_runnable(target, is_inline=True).function
             yield JobAttempt(self._state, lambda: self.client, job, target, function)
 
-    def _run(
+    def _run[R](
         self, attempts: Iterator[FakeAttempt[R]], async_method: str, *, raise_errors: bool
     ) -> list[R]:
         __tracebackhide__ = True
@@ -292,7 +292,7 @@ class FakeCluster:
             ran.append(attempt.settle(outcome, raise_errors=raise_errors))
         return ran
 
-    async def _run_async(
+    async def _run_async[R](
         self, attempts: Iterator[FakeAttempt[R]], *, raise_errors: bool
     ) -> list[R]:
         __tracebackhide__ = True

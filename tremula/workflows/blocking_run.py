@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import wraps
-from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, TypeVarTuple, Unpack, overload
+from typing import Any, Concatenate, Literal, Unpack, overload
 
 from tremula.effects import Effects
 from tremula.jobs.functions import Submittable, shows_last_overload
@@ -14,13 +14,8 @@ from tremula.workflows.run import Run
 from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 from tremula.workflows.types import RunCallOptions, StepFailed, StepOptions, WithEffects
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Input = TypeVar("Input")
-Arguments = TypeVarTuple("Arguments")
 
-
-def _blocking(
+def _blocking[**P, T](
     method: Callable[Concatenate[Run, P], Pending[T]],
 ) -> Callable[Concatenate[BlockingRun, P], T]:
     @wraps(method)
@@ -64,7 +59,7 @@ class BlockingRun:
     # `_blocking` would keep only the first overload of the other methods.
 
     @overload
-    def step(
+    def step[*Arguments](
         self,
         name: str,
         function: Callable[[*Arguments], Effects],
@@ -73,7 +68,7 @@ class BlockingRun:
         **options: Unpack[StepOptions],
     ) -> None: ...
     @overload
-    def step(
+    def step[*Arguments, T](
         self,
         name: str,
         function: Callable[[*Arguments], WithEffects[T]],
@@ -82,7 +77,7 @@ class BlockingRun:
         **options: Unpack[StepOptions],
     ) -> T: ...
     @overload
-    def step(
+    def step[*Arguments, T](
         self,
         name: str,
         function: Callable[[*Arguments], T],
@@ -101,7 +96,7 @@ class BlockingRun:
         self, name: str, hook: str, payload: object = ..., **options: Unpack[RunCallOptions]
     ) -> Any: ...
     @overload
-    def call(
+    def call[Input](
         self,
         name: str,
         hook: Callable[[Any, Input], Effects | Awaitable[Effects | None] | None],
@@ -116,7 +111,7 @@ class BlockingRun:
         **options: Unpack[RunCallOptions],
     ) -> None: ...
     @overload
-    def call(
+    def call[Input, T](
         self,
         name: str,
         hook: Callable[[Any, Input], WithEffects[T] | Awaitable[WithEffects[T]]],
@@ -124,14 +119,14 @@ class BlockingRun:
         **options: Unpack[RunCallOptions],
     ) -> T: ...
     @overload
-    def call(
+    def call[T](
         self,
         name: str,
         hook: Callable[[Any], WithEffects[T] | Awaitable[WithEffects[T]]],
         **options: Unpack[RunCallOptions],
     ) -> T: ...
     @overload
-    def call(
+    def call[Input, T](
         self,
         name: str,
         hook: Callable[[Any, Input], Awaitable[T]],
@@ -139,11 +134,11 @@ class BlockingRun:
         **options: Unpack[RunCallOptions],
     ) -> T: ...
     @overload
-    def call(
+    def call[T](
         self, name: str, hook: Callable[[Any], Awaitable[T]], **options: Unpack[RunCallOptions]
     ) -> T: ...
     @overload
-    def call(
+    def call[Input, T](
         self,
         name: str,
         hook: Callable[[Any, Input], T],
@@ -151,7 +146,9 @@ class BlockingRun:
         **options: Unpack[RunCallOptions],
     ) -> T: ...
     @overload
-    def call(self, name: str, hook: Callable[[Any], T], **options: Unpack[RunCallOptions]) -> T: ...
+    def call[T](
+        self, name: str, hook: Callable[[Any], T], **options: Unpack[RunCallOptions]
+    ) -> T: ...
     def call(
         self,
         name: str,
@@ -163,7 +160,7 @@ class BlockingRun:
         return finish(self._run.call(name, hook, payload, **options))
 
     @overload
-    def child(
+    def child[Input, T](
         self,
         name: str,
         target: TypedTarget[Input, T],
@@ -173,7 +170,7 @@ class BlockingRun:
         **options: Unpack[JobOptions],
     ) -> T: ...
     @overload
-    def child(
+    def child[**P, T](
         self,
         name: str,
         target: Submittable[P, T],
@@ -182,7 +179,7 @@ class BlockingRun:
         **kwargs: P.kwargs,
     ) -> T: ...
     @overload
-    def child(
+    def child[T](
         self,
         name: str,
         target: TargetWithoutInput[T],
@@ -206,7 +203,7 @@ class BlockingRun:
         return finish(self._run.child(*args, **keywords))
 
     @overload
-    def map(
+    def map[Input, T](
         self,
         name: str,
         target: TypedTarget[Input, T],
@@ -217,7 +214,7 @@ class BlockingRun:
         **options: Unpack[JobOptions],
     ) -> list[T]: ...
     @overload
-    def map(
+    def map[Input, T](
         self,
         name: str,
         target: TypedTarget[Input, T],
@@ -228,7 +225,7 @@ class BlockingRun:
         **options: Unpack[JobOptions],
     ) -> list[T | StepFailed]: ...
     @overload
-    def map(
+    def map[Input](
         self,
         name: str,
         target: UntypedTarget,

@@ -12,7 +12,7 @@ import inspect
 import sys
 from collections.abc import Callable, Coroutine
 from functools import partial, wraps
-from typing import Any, Final, Protocol, TypeVar, cast, overload
+from typing import Any, Final, Protocol, cast, overload
 
 from tremula.effects import Effect
 from tremula.events import publisher
@@ -35,55 +35,57 @@ from tremula.workflows.runtimes.base import LoopRuntime, Request
 from tremula.workflows.runtimes.blocking import BlockingRuntime, take_turns
 from tremula.workflows.starting import start_workflow
 from tremula.workflows.targets import Definition
-from tremula.workflows.types import Input_contra, Result_co, WithEffects, Workflow
+from tremula.workflows.types import WithEffects, Workflow
 
-Input = TypeVar("Input")
-Result = TypeVar("Result")
-_Async = Coroutine[Any, Any, Result]
-_Effectful = WithEffects[Result] | _Async[WithEffects[Result]]
+type _Async[Result] = Coroutine[Any, Any, Result]
+type _Effectful[Result] = WithEffects[Result] | _Async[WithEffects[Result]]
 
 DEFAULT_QUEUE: Final = "workflows"
 
 
-class _WithDefault(Protocol[Input_contra, Result_co]):
+class _WithDefault[Input, Result](Protocol):
     """A function whose input has a default, which it gets for None."""
 
-    def __call__(self, run: Any, input: Input_contra = ..., /) -> Result_co: ...
+    def __call__(self, run: Any, input: Input = ..., /) -> Result: ...
 
 
 class WorkflowDecorator(Protocol):
     """The result of `workflow(...)`. It keeps the types of a function's input and result."""
 
     @overload
-    def __call__(
+    def __call__[Input, Result](
         self, function: _WithDefault[Input, _Effectful[Result]], /
     ) -> Workflow[Input | None, Result]: ...
     @overload
-    def __call__(
+    def __call__[Input, Result](
         self, function: _WithDefault[Input, _Async[Result]], /
     ) -> Workflow[Input | None, Result]: ...
     @overload
-    def __call__(
+    def __call__[Input, Result](
         self, function: _WithDefault[Input, Result], /
     ) -> Workflow[Input | None, Result]: ...
     @overload
-    def __call__(
+    def __call__[Input, Result](
         self, function: Callable[[Any, Input], _Effectful[Result]], /
     ) -> Workflow[Input, Result]: ...
     @overload
-    def __call__(
+    def __call__[Input, Result](
         self, function: Callable[[Any, Input], _Async[Result]], /
     ) -> Workflow[Input, Result]: ...
     @overload
-    def __call__(self, function: Callable[[Any, Input], Result], /) -> Workflow[Input, Result]: ...
+    def __call__[Input, Result](
+        self, function: Callable[[Any, Input], Result], /
+    ) -> Workflow[Input, Result]: ...
     @overload
-    def __call__(
+    def __call__[Result](
         self, function: Callable[[Any], _Effectful[Result]], /
     ) -> Workflow[None, Result]: ...
     @overload
-    def __call__(self, function: Callable[[Any], _Async[Result]], /) -> Workflow[None, Result]: ...
+    def __call__[Result](
+        self, function: Callable[[Any], _Async[Result]], /
+    ) -> Workflow[None, Result]: ...
     @overload
-    def __call__(self, function: Callable[[Any], Result], /) -> Workflow[None, Result]: ...
+    def __call__[Result](self, function: Callable[[Any], Result], /) -> Workflow[None, Result]: ...
 
 
 def workflow(

@@ -1,15 +1,14 @@
 """The awaitables that the methods of a run return."""
 
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, TypeVar
+from typing import Any
 
 from tremula.runtime.api.exceptions import GiveUp
 
-T = TypeVar("T")
-Pending = Coroutine[Any, Any, T]
+type Pending[T] = Coroutine[Any, Any, T]
 
 
-class PendingCall(Coroutine[Any, Any, T]):
+class PendingCall[T](Coroutine[Any, Any, T]):
     """A coroutine that reports when it is used, to distinguish a missing `await` from a task
     that was cancelled before its start."""
 

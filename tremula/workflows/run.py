@@ -9,10 +9,10 @@ import math
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta
 from functools import wraps
-from typing import Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, overload
+from typing import Any, Literal, NoReturn, Unpack, cast, overload
 
 from tremula.effects import Effect, Effects, as_list, submit
-from tremula.jobs.functions import P, Submittable, shows_last_overload
+from tremula.jobs.functions import Submittable, shows_last_overload
 from tremula.jobs.options import JobOptions
 from tremula.limits.workflows import STATUS_BYTES_MAX
 from tremula.runtime.calls.async_contexts import RunContext
@@ -41,13 +41,8 @@ from tremula.workflows.types import (
 )
 from tremula.workflows.waits import SleepCall, WaitCall
 
-F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
-Input = TypeVar("Input")
-Arguments = TypeVarTuple("Arguments")
 
-
-def _checked(method: F) -> F:
+def _checked[F: Callable[..., Any]](method: F) -> F:
     """End the run at invalid arguments. The job's retries would only delay the message."""
 
     @wraps(method)
@@ -79,7 +74,7 @@ class Run:
         self._name = name
 
     @overload
-    def step(
+    def step[*Arguments](
         self,
         name: str,
         function: Callable[[*Arguments], Effects | Awaitable[Effects]],
@@ -88,7 +83,7 @@ class Run:
         **options: Unpack[StepOptions],
     ) -> Pending[None]: ...
     @overload
-    def step(
+    def step[*Arguments, T](
         self,
         name: str,
         function: Callable[[*Arguments], WithEffects[T] | Awaitable[WithEffects[T]]],
@@ -97,7 +92,7 @@ class Run:
         **options: Unpack[StepOptions],
     ) -> Pending[T]: ...
     @overload
-    def step(
+    def step[*Arguments, T](
         self,
         name: str,
         function: Callable[[*Arguments], Awaitable[T]],
@@ -106,7 +101,7 @@ class Run:
         **options: Unpack[StepOptions],
     ) -> Pending[T]: ...
     @overload
-    def step(
+    def step[*Arguments, T](
         self,
         name: str,
         function: Callable[[*Arguments], T],
@@ -135,7 +130,7 @@ class Run:
         self, name: str, hook: str, payload: object = ..., **options: Unpack[RunCallOptions]
     ) -> Pending[Any]: ...
     @overload
-    def call(
+    def call[Input](
         self,
         name: str,
         hook: Callable[[Any, Input], Effects | Awaitable[Effects | None] | None],
@@ -150,7 +145,7 @@ class Run:
         **options: Unpack[RunCallOptions],
     ) -> Pending[None]: ...
     @overload
-    def call(
+    def call[Input, T](
         self,
         name: str,
         hook: Callable[[Any, Input], WithEffects[T] | Awaitable[WithEffects[T]]],
@@ -158,14 +153,14 @@ class Run:
         **options: Unpack[RunCallOptions],
     ) -> Pending[T]: ...
     @overload
-    def call(
+    def call[T](
         self,
         name: str,
         hook: Callable[[Any], WithEffects[T] | Awaitable[WithEffects[T]]],
         **options: Unpack[RunCallOptions],
     ) -> Pending[T]: ...
     @overload
-    def call(
+    def call[Input, T](
         self,
         name: str,
         hook: Callable[[Any, Input], Awaitable[T]],
@@ -173,11 +168,11 @@ class Run:
         **options: Unpack[RunCallOptions],
     ) -> Pending[T]: ...
     @overload
-    def call(
+    def call[T](
         self, name: str, hook: Callable[[Any], Awaitable[T]], **options: Unpack[RunCallOptions]
     ) -> Pending[T]: ...
     @overload
-    def call(
+    def call[Input, T](
         self,
         name: str,
         hook: Callable[[Any, Input], T],
@@ -185,7 +180,7 @@ class Run:
         **options: Unpack[RunCallOptions],
     ) -> Pending[T]: ...
     @overload
-    def call(
+    def call[T](
         self, name: str, hook: Callable[[Any], T], **options: Unpack[RunCallOptions]
     ) -> Pending[T]: ...
     @_checked
@@ -267,7 +262,7 @@ class Run:
         return self.first(name or default, on, **options)
 
     @overload
-    def child(
+    def child[Input, T](
         self,
         name: str,
         target: TypedTarget[Input, T],
@@ -277,7 +272,7 @@ class Run:
         **options: Unpack[JobOptions],
     ) -> Pending[T]: ...
     @overload
-    def child(
+    def child[**P, T](
         self,
         name: str,
         target: Submittable[P, T],
@@ -286,7 +281,7 @@ class Run:
         **kwargs: P.kwargs,
     ) -> Pending[T]: ...
     @overload
-    def child(
+    def child[T](
         self,
         name: str,
         target: TargetWithoutInput[T],
@@ -322,7 +317,7 @@ class Run:
         return self._execution.submit(call)
 
     @overload
-    def map(
+    def map[Input, T](
         self,
         name: str,
         target: TypedTarget[Input, T],
@@ -333,7 +328,7 @@ class Run:
         **options: Unpack[JobOptions],
     ) -> Pending[list[T]]: ...
     @overload
-    def map(
+    def map[Input, T](
         self,
         name: str,
         target: TypedTarget[Input, T],
@@ -344,7 +339,7 @@ class Run:
         **options: Unpack[JobOptions],
     ) -> Pending[list[T | StepFailed]]: ...
     @overload
-    def map(
+    def map[Input](
         self,
         name: str,
         target: UntypedTarget,

@@ -20,7 +20,6 @@ from tremula.jobs.retention import with_window
 from tremula.values import typed_json
 from tremula.workflows.targets import (
     Definition,
-    Input,
     Target,
     TargetWithoutInput,
     TypedTarget,
@@ -33,7 +32,7 @@ _CHILD_KEYWORDS: Final = {"input", "id", "headers", *JobOptions.__annotations__}
 
 
 @overload
-def start_workflow(
+def start_workflow[Input](
     target: TypedTarget[Input, Any],
     input: Input,
     *,

@@ -3,15 +3,12 @@
 from collections.abc import Callable
 from inspect import Parameter
 from types import CodeType
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from tremula.jobs.definition import definition_of
 from tremula.jobs.functions import Submittable
 from tremula.jobs.options import split_target
 from tremula.workflows.types import Workflow
-
-Input = TypeVar("Input")
-Result = TypeVar("Result")
 
 
 class Definition(NamedTuple):
@@ -37,8 +34,10 @@ Target = Callable[..., Any] | str
 
 # The overloads of `start_workflow`, `run.child` and others tell these three apart, so that a type
 # checker can verify the input and infer the result.
-TypedTarget = Workflow[Input, Result] | Submittable[[Input], Result] | Submittable[[], Result]
-TargetWithoutInput = Workflow[None, Result] | Submittable[[], Result]
+type TypedTarget[Input, Result] = (
+    Workflow[Input, Result] | Submittable[[Input], Result] | Submittable[[], Result]
+)
+type TargetWithoutInput[Result] = Workflow[None, Result] | Submittable[[], Result]
 UntypedTarget = _PlainFunction | str
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, Self, TypedDict, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, Self, TypedDict, cast
 
 from tremula.effects import WithEffects as WithEffects
 from tremula.events import publisher
@@ -17,15 +17,11 @@ from tremula.values.error_types import error_type_of
 from tremula.values.typed_json.shapes import without_python_names
 from tremula.values.units import Duration
 
-T = TypeVar("T")
-Input_contra = TypeVar("Input_contra", contravariant=True)
-Result_co = TypeVar("Result_co", covariant=True)
-
 LookAhead = Callable[[set[str]], Awaitable[bool | None]]
 """Checks whether the code makes one of these calls; see dry_run.py."""
 
 
-class Workflow(Protocol[Input_contra, Result_co]):
+class Workflow[Input, Result](Protocol):
     """A function with `@workflow`, and the types of its input and its result."""
 
     __name__: str
@@ -33,7 +29,7 @@ class Workflow(Protocol[Input_contra, Result_co]):
     def __call__(self, job: Any, /) -> Any:
         """Run one attempt. Only workers call this."""
 
-    def __tremula_workflow_types__(self, input: Input_contra, /) -> Result_co:
+    def __tremula_workflow_types__(self, input: Input, /) -> Result:
         """This exists only for type checkers."""
 
 

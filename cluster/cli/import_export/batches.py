@@ -6,7 +6,7 @@ progress, so that the next run can verify that the records which it skips are un
 
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from cluster.cli.import_export.lines import BadRecord
 from cluster.cli.import_export.progress import ImportProgress, ProgressMismatch
@@ -25,10 +25,7 @@ class FileRecord(Protocol):
         """Bytes that are equal for two records only if the records are equal."""
 
 
-RecordT = TypeVar("RecordT", bound=FileRecord)
-
-
-class Batch(NamedTuple, Generic[RecordT]):
+class Batch[RecordT: FileRecord](NamedTuple):
     """Consecutive records. `first` is the index of the first one in the file."""
 
     first: int
@@ -40,7 +37,7 @@ class Batch(NamedTuple, Generic[RecordT]):
         return self.first + len(self.records)
 
 
-def batches(
+def batches[RecordT: FileRecord](
     records: Iterable[RecordT], saved: ImportProgress, records_max: int
 ) -> Iterator[Batch[RecordT]]:
     """Split records into batches, skipping those that `saved` marks as written.

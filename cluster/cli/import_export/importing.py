@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, BinaryIO, Final, NamedTuple, TypeVar, cast
+from typing import Annotated, BinaryIO, Final, NamedTuple, cast
 
 import msgpack
 import trio
@@ -30,7 +30,6 @@ from tremula.values.encoding import Source
 
 IMPORT_TIMEOUT_S: Final = 120.0  # long enough for an election, a restart or a short partition
 
-Result = TypeVar("Result")
 
 Encoding = Annotated[
     str | None,
@@ -65,7 +64,9 @@ class Import:
     compares: bool = False  # the importer writes only what differs
     deduplication_ms: int | None = None  # how long the cluster deduplicates the records
 
-    async def run(self, importer: Callable[[ImportContext], Awaitable[Result]]) -> Result | int:
+    async def run[Result](
+        self, importer: Callable[[ImportContext], Awaitable[Result]]
+    ) -> Result | int:
         """Return the result, or the record count if the unchanged file was already imported."""
         self._check_encoding()
         with open_input(self.file) as stream:
@@ -122,7 +123,7 @@ class Import:
                     "window has passed"
                 )
 
-    async def _attempt(
+    async def _attempt[Result](
         self,
         importer: Callable[[ImportContext], Awaitable[Result]],
         client: TrioClient,

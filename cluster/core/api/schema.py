@@ -2,13 +2,12 @@
 
 import json
 from collections.abc import Hashable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from pydantic import TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 
 Schema = dict[str, Any]
-K = TypeVar("K", bound=Hashable)
 
 REFERENCE: Final = "#/components/schemas/"
 
@@ -35,7 +34,7 @@ class NativeSchema(GenerateJsonSchema):
         return value
 
 
-def schemas_of(
+def schemas_of[K: Hashable](
     types: Mapping[K, Any], generator: type[GenerateJsonSchema] = NativeSchema
 ) -> tuple[dict[K, Schema], dict[str, Schema]]:
     """Return the schema of each type, and the named schemas that they refer to."""

@@ -14,7 +14,7 @@ events. This class adds what the other parts of the state machine need:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import apsw
 
@@ -53,7 +53,6 @@ Admitted = tuple[str, Any, Callable[[], None] | None]
 """The operation to apply, its arguments, and what to do first unless the request is a retry."""
 Gate = Callable[["ApplyContext", str, list[Any]], Admitted | Rejection]
 """Checks and unwraps each operation. Its rejection is not remembered, so a retry may pass."""
-_State = TypeVar("_State")
 
 
 class FeatureStates(dict[type, object]):
@@ -67,7 +66,7 @@ class FeatureStates(dict[type, object]):
 
     if TYPE_CHECKING:
 
-        def __getitem__(self, kind: type[_State]) -> _State: ...
+        def __getitem__[State](self, kind: type[State]) -> State: ...
 
 
 class ApplyContext(Apply):

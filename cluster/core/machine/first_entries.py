@@ -11,7 +11,7 @@ numbers are how many arguments or items version 1 allowed.
 """
 
 from collections.abc import Mapping
-from typing import Any, Final, Protocol, Self, TypeVar
+from typing import Any, Final, Protocol, Self
 
 from cluster.core.machine import publishing, transactions
 from cluster.core.machine.apply_context import ApplyContext
@@ -32,10 +32,9 @@ class _Replaceable(Protocol):
     def _replace(self, *, function: Any = ..., arguments_max: int = ...) -> Self: ...
 
 
-Operation = TypeVar("Operation", bound=_Replaceable)
-
-
-def version_1_operations(operations: Mapping[str, Operation]) -> dict[str, Operation]:
+def version_1_operations[Operation: _Replaceable](
+    operations: Mapping[str, Operation],
+) -> dict[str, Operation]:
     """Return the operations as they were in version 1."""
     changed = {
         "txn": operations["txn"]._replace(function=_txn),

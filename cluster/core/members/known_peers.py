@@ -8,14 +8,11 @@ Pure code, no I/O.
 """
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from cluster.core.raft.peers import Hello
 
 REFUSED_TTL_S = 5.0  # a refused node reconnects every one or two seconds
 NAMES_MAX = 1024
-
-T = TypeVar("T")
 
 
 class KnownPeers:
@@ -59,7 +56,7 @@ class KnownPeers:
         return other if connected is None or connected.uid == other.uid else None
 
 
-def _put_bounded(known: dict[str, T], name: str, value: T) -> None:
+def _put_bounded[T](known: dict[str, T], name: str, value: T) -> None:
     if name not in known and len(known) >= NAMES_MAX:
         known.pop(next(iter(known)))
     known[name] = value

@@ -4,9 +4,7 @@ The first occurrence is reported at once. Later ones are counted until the minut
 module is pure.
 """
 
-from typing import Final, Generic, NamedTuple, TypeVar
-
-S = TypeVar("S")  # the subject
+from typing import Final, NamedTuple
 
 REPORT_INTERVAL_S: Final = 60.0
 SUBJECTS_MAX: Final = 30
@@ -22,7 +20,7 @@ class Count(NamedTuple):
     example: str | None = None  # the detail of the first one
 
 
-class RateLimitedCounters(Generic[S]):
+class RateLimitedCounters[S]:
     """Counts by subject. Those that are counted together have the subject None."""
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgpack
 
@@ -113,9 +113,6 @@ class AdmittedClient(Protocol):
 
     credentials: Credentials
     rights: Rights | None  # None until the handshake is complete
-
-
-C = TypeVar("C", bound=AdmittedClient)
 
 
 def whoami(client: AdmittedClient) -> dict[str, Any]:
@@ -287,7 +284,7 @@ class Admission:
                 raise Rejected("fenced", "the worker may not read the event that started this run")
         return missing
 
-    def clients_with_changed_rights(self, connections: Iterable[C]) -> list[C]:
+    def clients_with_changed_rights[C: AdmittedClient](self, connections: Iterable[C]) -> list[C]:
         """Return the authenticated clients whose rights have changed since the last call."""
         # The machine replaces its `fingerprints` object whenever access rights may have changed.
         reviewed, self._reviewed = self._reviewed, self._node.machine.fingerprints

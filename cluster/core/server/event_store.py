@@ -7,7 +7,7 @@ one response.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import apsw
 
@@ -27,8 +27,6 @@ from tremula.limits.events import (
     TRACE_EVENTS_MAX,
     TRACE_EXAMINED_MAX,
 )
-
-T = TypeVar("T")
 
 _HIGHEST = 2**63 - 1
 
@@ -114,7 +112,7 @@ def find_events(
         state.execute("COMMIT; BEGIN")  # a long snapshot would hold back checkpoints
 
 
-def with_index(
+def with_index[T](
     node: ServedNode,
     find: Callable[[apsw.Connection, list[IndexPart]], T],
     state: apsw.Connection,

@@ -1,15 +1,13 @@
 """The types with which features extend the client port. `Server` has the lists that hold them."""
 
 from collections.abc import Callable, Container
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import apsw
 
 from cluster.core.access.rules import Grants
 from tremula.limits.keys import SERIES_CALLS_MAX
 from tremula.runtime.tasks.callback_result import Done
-
-T = TypeVar("T")
 
 NameResolver = Callable[[apsw.Connection, str, list[Any], Grants | None], bool]
 """Rewrites the names in a request's arguments before it is authorized. It returns False if a name
@@ -22,11 +20,11 @@ class Components:
     def __init__(self) -> None:
         self._by_class: dict[type, object] = {}
 
-    def add(self, component: T) -> T:
+    def add[T](self, component: T) -> T:
         self._by_class[type(component)] = component
         return component
 
-    def __getitem__(self, cls: type[T]) -> T:
+    def __getitem__[T](self, cls: type[T]) -> T:
         return cast(T, self._by_class[cls])
 
 

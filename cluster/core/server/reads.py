@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import apsw
 import trio
@@ -42,8 +42,6 @@ TURN_READS_MAX: Final = 32
 hundreds of such reads would otherwise time out."""
 INTERRUPT_EVERY_S: Final = 0.1
 
-T = TypeVar("T")
-
 
 async def catch_up(node: ServedNode) -> None:
     """Wait until the node has applied every acknowledged write. Raises TremulaError."""
@@ -51,7 +49,7 @@ async def catch_up(node: ServedNode) -> None:
         raise error
 
 
-async def read_in_thread(node: ServedNode, read: Callable[[apsw.Connection], T]) -> T:
+async def read_in_thread[T](node: ServedNode, read: Callable[[apsw.Connection], T]) -> T:
     """Call `read` in a thread, with a snapshot of the applied state on its own connection.
 
     If the task is cancelled, its running query is interrupted, and no further one starts. Raise

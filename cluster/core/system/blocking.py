@@ -5,7 +5,7 @@ Production uses a worker thread. The simulator runs the work on the loop itself,
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from typing import Final, Protocol, TypeVar, TypeVarTuple, Unpack
+from typing import Final, Protocol, Unpack
 
 import trio
 
@@ -15,19 +15,18 @@ _threads: Final = trio.CapacityLimiter(THREADS_MAX)
 _limiters: Final[dict[trio.lowlevel.Task, tuple[trio.CapacityLimiter, ...]]] = {}
 """Not a context variable: a checkpoint that a request's task starts must not inherit its limits."""
 
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
-
 
 class Blocking(Protocol):
     """Runs `function(*arguments)`, possibly in another thread, and waits for the result."""
 
-    async def __call__(
+    async def __call__[*Arguments, T](
         self, function: Callable[[Unpack[Arguments]], T], *arguments: *Arguments
     ) -> T: ...
 
 
-async def in_thread(function: Callable[[Unpack[Arguments]], T], *arguments: *Arguments) -> T:
+async def in_thread[*Arguments, T](
+    function: Callable[[Unpack[Arguments]], T], *arguments: *Arguments
+) -> T:
     """Run `function` in a worker thread. Wait for it even if the caller is cancelled."""
     *shares, threads = _limiters.get(trio.lowlevel.current_task(), (_threads,))
     async with AsyncExitStack() as held:

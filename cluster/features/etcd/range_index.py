@@ -7,9 +7,8 @@ for each segment.
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Hashable, Iterable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
-T = TypeVar("T", bound=Hashable)
 Range = tuple[bytes, bytes]
 """The first key, and the first key after the range. It must not be empty."""
 
@@ -18,7 +17,7 @@ STEPS_MAX: Final = 100_000
 """How many ranges one search may visit: a few milliseconds."""
 
 
-class RangeIndex(Generic[T]):
+class RangeIndex[T: Hashable]:
     """Items by key range.
 
     The number of ranges that contain a key is the number that start at or before it, minus the

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import apsw
 import trio
@@ -52,7 +52,6 @@ from tremula.values.rejection import Rejection
 if TYPE_CHECKING:
     from cluster.core.node.node import Node
 
-T = TypeVar("T")
 _ROWS_PER_STEP: Final = 20  # of handlers: about 5 ms
 PUBLISHED_READ_MAX: Final = 1_000  # events about handlers that one request examines
 
@@ -231,7 +230,7 @@ async def _count(node: Node, handlers: set[str] | None) -> control_queries.Count
     return await read_in_thread(node, count) if handlers != set() else {}
 
 
-async def _collect(rows: Iterator[T]) -> list[T]:
+async def _collect[T](rows: Iterator[T]) -> list[T]:
     """Build the rows of handlers, and let the event loop run between the steps."""
     collected: list[T] = []
     while step := list(islice(rows, _ROWS_PER_STEP)):

@@ -8,7 +8,7 @@ the interpreter lock at each statement of a Raft step.
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import apsw
 import trio
@@ -17,8 +17,6 @@ from cluster.core.server.node import ServedNode
 from cluster.core.server.reads import read_in_thread
 from tremula.errors import Overloaded
 from tremula.limits.keys import USAGE_SCANS_MAX
-
-T = TypeVar("T")
 
 PAGE_ROWS: Final = 10_000  # keys or events
 PAGE_BYTES: Final = 8 << 20
@@ -45,13 +43,13 @@ class Scans:
         finally:
             self._running -= 1
 
-    async def read(self, node: ServedNode, read: Callable[[apsw.Connection], T]) -> T:
+    async def read[T](self, node: ServedNode, read: Callable[[apsw.Connection], T]) -> T:
         """Read one page."""
         async with self._turn:
             return await read_in_thread(node, read)
 
 
-async def in_slices(rows: Iterable[T], size: int = SLICE_ROWS) -> AsyncIterator[list[T]]:
+async def in_slices[T](rows: Iterable[T], size: int = SLICE_ROWS) -> AsyncIterator[list[T]]:
     """Yield a few rows at a time, and let other tasks run in between."""
     rest = iter(rows)
     while part := list(islice(rest, size)):

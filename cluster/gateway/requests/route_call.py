@@ -10,7 +10,7 @@ import gc
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import unquote
 
 from starlette.requests import Request
@@ -26,8 +26,6 @@ from tremula.client.api.requesting import WAIT_ROUND_MS
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.protocol import LINEARIZABLE
-
-T = TypeVar("T")
 
 PREFIX: Final = "/api/v1"
 STREAM_PATH: Final = f"{PREFIX}/events/stream"
@@ -79,11 +77,11 @@ class RouteCall(IncomingRequest):
         """The consistency level for reads."""
         return self.query.get("level", LINEARIZABLE)
 
-    async def decode(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def decode[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function whose cost grows with this request's body."""
         return await self.convert(len(self.body), function, *arguments)
 
-    async def convert(self, size: int, function: Callable[..., T], *arguments: Any) -> T:
+    async def convert[T](self, size: int, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function that processes `size` bytes: in the decoder thread if that is large.
 
         Each caller queues only one call for that thread at a time, so that callers take turns.
@@ -133,7 +131,7 @@ def json_response(
     return Response(dumps(plain(value)), status, headers, JSON)
 
 
-async def decode_body(
+async def decode_body[T](
     service: Service, body_bytes: int, function: Callable[..., T], *arguments: Any
 ) -> T:
     """Call a function whose cost grows with a body: in a thread if the body is large."""
@@ -143,7 +141,7 @@ async def decode_body(
     return await loop.run_in_executor(service.decoder, _without_gc, function, *arguments)
 
 
-def _without_gc(function: Callable[..., T], *arguments: Any) -> T:
+def _without_gc[T](function: Callable[..., T], *arguments: Any) -> T:
     """Call a decoder. JSON has no cycles, and a collection would hold the GIL for all of it."""
     gc.disable()
     try:

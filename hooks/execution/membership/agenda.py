@@ -8,11 +8,10 @@ I/O.
 
 from heapq import heapify, heappop, heappush
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from hooks.execution.membership.lane import Lane
 
-T = TypeVar("T")
 TURN_LANES_MAX: Final = 64  # each may start attempts and a checkpoint: about 20 ms together
 
 
@@ -105,7 +104,7 @@ class Agenda:
         return self._due_ms.get(lane) == due_ms
 
 
-def pop_first(queue: dict[T, None], count: int) -> list[T]:
+def pop_first[T](queue: dict[T, None], count: int) -> list[T]:
     """Remove and return the oldest items of an ordered set."""
     first = list(islice(queue, max(0, count)))
     for item in first:

@@ -24,7 +24,7 @@ from collections.abc import Coroutine, Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import groupby
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from simulation.violation import Violation
 from tremula import effects
@@ -34,7 +34,6 @@ from tremula.events.event import CarrierData, Event, WriteData
 from tremula.runtime.api.exceptions import Decline, GiveUp
 from tremula.values.units import as_duration
 
-T = TypeVar("T")
 Program = list[list[Any]]
 
 PREFIX: Final = "programs/"
@@ -205,7 +204,7 @@ async def _run_step(step: str, key: str, store: Any, seen: list[object], revisio
             raise GiveUp("it has read a state that never existed")
 
 
-def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+def complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never waits."""
     try:
         coroutine.send(None)

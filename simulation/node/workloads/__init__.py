@@ -6,7 +6,7 @@ for a run. The modules beside the folders serve all subjects.
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -15,8 +15,6 @@ from simulation.node.machine import Machine
 from simulation.node.models import Model
 from tremula.events.event import Event
 from tremula.runtime.loading.registry import Registry
-
-T = TypeVar("T")
 
 
 class Workload:
@@ -37,7 +35,7 @@ class Workload:
         """Return an independent Random for a part of the workload."""
         return Random(self.random.getrandbits(64))
 
-    def create(
+    def create[T](
         self, make: Callable[[Environment, int, Random, Any], T], numbers: Iterable[int]
     ) -> list[T]:
         """Create a client for each number."""

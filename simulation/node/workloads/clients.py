@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from random import Random
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 
@@ -25,8 +25,6 @@ from tremula.client.api.events.subscription import Subscription
 from tremula.errors import Compacted, DefiniteError, TremulaError
 from tremula.events.event import Event
 from tremula.values.units import as_duration
-
-W = TypeVar("W")
 
 CONNECTION_S = 4.0
 """The average lifetime of a client's connection and session."""
@@ -60,7 +58,7 @@ class RequestResult(NamedTuple):
         return self.outcome is Outcome.OK
 
 
-class Actor(ABC, Generic[W]):
+class Actor[W]:
     """A program of a workload, on a host of its own."""
 
     def __init__(self, world: Environment, number: int, random: Random, workload: W) -> None:
@@ -75,7 +73,7 @@ class Actor(ABC, Generic[W]):
         self.world.record(client_host(self.number), what)
 
 
-class LoopingClient(Actor[W]):
+class LoopingClient[W](Actor[W], ABC):
     """A client that calls `operate` in a loop."""
 
     stopping = False
@@ -159,7 +157,7 @@ class LoopingClient(Actor[W]):
         return self.random.choice(TIMEOUTS_MS)
 
 
-class RoundsClient(LoopingClient[W]):
+class RoundsClient[W](LoopingClient[W]):
     """Plays a fixed number of rounds, so that coverage and cost barely depend on the faults.
 
     Rounds are spread over the safety phase. Any that remain run after it, for a bounded time.
@@ -201,7 +199,7 @@ class RoundsClient(LoopingClient[W]):
         return TIMEOUTS_MS[0]
 
 
-class FollowingClient(Actor[W]):
+class FollowingClient[W](Actor[W], ABC):
     """A client that follows events until the run ends.
 
     It regularly reconnects, often to another node, and resumes by revision.
@@ -240,7 +238,7 @@ class FollowingClient(Actor[W]):
         self.newest = first_revision - 1
 
 
-class RestartingClient(Actor[W]):
+class RestartingClient[W](Actor[W], ABC):
     """A consumer process that crashes or leaves at random, and is restarted until the run ends."""
 
     LIFETIME_S: float  # on average

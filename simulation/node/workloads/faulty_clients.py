@@ -7,14 +7,11 @@ barely survives and sometimes expires.
 
 import logging
 from functools import partial
-from typing import TypeVar
 
 import trio
 
 from simulation.node.hosts import client_host
 from simulation.node.workloads.clients import Actor, LoopingClient
-
-W = TypeVar("W")
 
 FAULT_PROBABILITY = 0.4
 FAULT_TTLS = (0.4, 0.9, 1.02, 1.6)
@@ -24,7 +21,7 @@ FAULT_TTLS = (0.4, 0.9, 1.02, 1.6)
 logging.getLogger("tremula.client").addHandler(logging.NullHandler())
 
 
-class FaultyHost(Actor[W]):
+class FaultyHost[W](Actor[W]):
     """A program on a host that can fail on its own, whatever faults the nodes have."""
 
     resumes_s = 0.0  # the end of its last pause
@@ -58,7 +55,7 @@ class FaultyHost(Actor[W]):
         self.world.faults.later(seconds / 2, partial(self._isolate, seconds))
 
 
-class FaultyClient(FaultyHost[W], LoopingClient[W]):
+class FaultyClient[W](FaultyHost[W], LoopingClient[W]):
     """A looping client on such a host."""
 
     async def run(self) -> None:

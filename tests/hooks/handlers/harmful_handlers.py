@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio.lowlevel
 
@@ -17,7 +17,6 @@ from tremula.effects import Effect
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 
-F = TypeVar("F", bound=Callable[..., Any])
 TIMEOUT_MS = 3_000
 """For handlers that are meant to time out."""
 LONG_TIMEOUT_MS = int(TIMEOUT_S * 1000)
@@ -25,7 +24,7 @@ LONG_TIMEOUT_MS = int(TIMEOUT_S * 1000)
 GIANT_BYTES = 100 * 1024 * 1024
 
 
-def once(topic: str, timeout_ms: int = LONG_TIMEOUT_MS) -> Callable[[F], F]:
+def once[F: Callable[..., Any]](topic: str, timeout_ms: int = LONG_TIMEOUT_MS) -> Callable[[F], F]:
     """Declare a handler without retries."""
     return hook(topic, start="earliest", timeout=f"{timeout_ms}ms", max_attempts=1)
 

@@ -1,7 +1,7 @@
 """The client's methods that read and write keys."""
 
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from typing import Any, TypeVar, Unpack, overload
+from typing import Any, Unpack, overload
 
 from tremula.client.api import effects
 from tremula.client.api.leases.requests import LeaseOrId
@@ -10,8 +10,6 @@ from tremula.client.api.results import Decided, Entry, Page, Written, entry_from
 from tremula.effects import Effect
 from tremula.protocol import LINEARIZABLE, prefix_range, range_within
 from tremula.values.units import Duration
-
-T = TypeVar("T")
 
 
 class KeyValue(Requesting):
@@ -86,7 +84,7 @@ class KeyValue(Requesting):
         self, key: str, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
     ) -> Entry | None: ...
     @overload
-    async def get(
+    async def get[T](
         self, key: str, type: type[T], *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
     ) -> T | None: ...
     @overload

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from random import Random
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypedDict
 
 from tremula.client.connection.call import Done
 from tremula.client.connection.dispatcher import Dispatcher
@@ -28,8 +28,6 @@ from tremula.values.units import Duration, as_duration
 
 if TYPE_CHECKING:
     from tremula.groups.barrier import Barrier
-
-T = TypeVar("T")
 
 
 in_ms = raises_malformed(durations.in_ms)

@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tremula.client.connection.connector import (
     LOCAL_ENDPOINTS,
@@ -24,9 +24,6 @@ from tremula.values.units import as_duration, parse_seconds
 if TYPE_CHECKING:
     from ssl import SSLContext
 
-
-S = TypeVar("S")
-T = TypeVar("T")
 
 ENDPOINTS: Final = "TREMULA_ENDPOINTS"
 CA: Final = "TREMULA_CA"
@@ -111,7 +108,7 @@ def _path(variable: str) -> Path | None:
     return Path(value) if value else None
 
 
-def _parse(variable: str, parse: Callable[[S], T], value: S) -> T:
+def _parse[S, T](variable: str, parse: Callable[[S], T], value: S) -> T:
     try:
         return parse(value)
     except ValueError as error:

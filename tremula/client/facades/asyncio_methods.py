@@ -7,17 +7,13 @@ None, it runs in the client's background trio thread, the portal.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import wraps
-from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate
 
 from tremula.client.connection.drivers.asyncio import AsyncioDriver
 from tremula.client.facades.proxy import Form, Proxy, SharedIterator, SharedMethod, SharedStream
 
-P = ParamSpec("P")
-S = TypeVar("S")
-T = TypeVar("T")
 
-
-def async_method(
+def async_method[S, **P, T](
     method: Callable[Concatenate[S, P], Awaitable[T]],
 ) -> Callable[Concatenate[Proxy[S], P], Coroutine[Any, Any, T]]:
     """Wrap a method as an asyncio coroutine."""
@@ -32,7 +28,7 @@ def async_method(
     return call
 
 
-def async_stream_method(
+def async_stream_method[S, **P, T](
     method: Callable[Concatenate[S, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Proxy[S], P], AsyncIterator[T]]:
     """Wrap an iterator method that needs the portal as an asyncio iterator."""
@@ -51,7 +47,7 @@ def async_stream_method(
     return call
 
 
-def async_iterator_method(
+def async_iterator_method[S, **P, T](
     method: Callable[Concatenate[S, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Proxy[S], P], AsyncIterator[T]]:
     """Wrap an iterator method that only makes requests as an asyncio iterator."""

@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from tremula.client.api.client import TrioClient
 from tremula.client.api.events.publishing import Meta, trace_of
@@ -53,30 +53,24 @@ if TYPE_CHECKING:
     from tremula.groups.barrier import Barrier
 
 
-S_co = TypeVar("S_co", covariant=True)
-
-
-class Facade(Proxy[S_co]):
+class Facade[S](Proxy[S]):
     """A proxy for a handle that any of the client's connections can serve."""
 
-    def __init__(self, lifetime: Lifetime, find: Callable[[TrioClient], S_co]) -> None:
+    def __init__(self, lifetime: Lifetime, find: Callable[[TrioClient], S]) -> None:
         """`find` returns the object from the client of the current process."""
         self._lifetime = lifetime
         self._find = find
 
-    def _direct(self, driver: type[CallerDriver]) -> S_co | None:
+    def _direct(self, driver: type[CallerDriver]) -> S | None:
         client = self._lifetime.direct(driver)
         return None if client is None else self._find(client)
 
-    def _resolve(self) -> tuple[Portal, S_co]:
+    def _resolve(self) -> tuple[Portal, S]:
         portal = self._lifetime.portal
         return portal, self._find(portal.client)
 
 
-F = TypeVar("F", bound=Facade[Any])
-
-
-class ClientPart(property, Generic[F]):
+class ClientPart[F: Facade[Any]](property):
     """Declares a property that wraps the trio client's property of the same name in a facade."""
 
     def __init__(self, facade: type[F]) -> None:
@@ -94,10 +88,10 @@ class ClientPart(property, Generic[F]):
         def __get__(self, proxy: Any, owner: type | None = None) -> F: ...  # type: ignore[override]
 
 
-class ProcessBoundFacade(Facade[S_co]):
+class ProcessBoundFacade[S](Facade[S]):
     """A proxy for an object in the portal's thread. A forked child does not inherit it."""
 
-    def __init__(self, lifetime: Lifetime, portal: Portal, target: S_co) -> None:
+    def __init__(self, lifetime: Lifetime, portal: Portal, target: S) -> None:
         super().__init__(lifetime, lambda _: target)
         self._portal = portal
         self._target = target
@@ -105,7 +99,7 @@ class ProcessBoundFacade(Facade[S_co]):
     def _direct(self, driver: type[CallerDriver]) -> None:
         return None
 
-    def _resolve(self) -> tuple[Portal, S_co]:
+    def _resolve(self) -> tuple[Portal, S]:
         return self._portal, self._target
 
 
@@ -160,10 +154,7 @@ class SubscriptionFacade:
         return subscription
 
 
-D = TypeVar("D", bound=DeliveryFacade)
-
-
-class ConsumerFacade(ProcessBoundFacade[Consumer], Generic[D]):
+class ConsumerFacade[D: DeliveryFacade](ProcessBoundFacade[Consumer]):
     """A consumer used from another thread; see `tremula.client.api.groups.consumer.Consumer`."""
 
     _delivery: type[D]
@@ -198,10 +189,7 @@ class ConsumerFacade(ProcessBoundFacade[Consumer], Generic[D]):
         return None
 
 
-C = TypeVar("C", bound=ConsumerFacade[Any])
-
-
-class GroupFacade(Facade[Group], Generic[C]):
+class GroupFacade[C: ConsumerFacade[Any]](Facade[Group]):
     """One consumer group; see `tremula.client.api.groups.group.Group`."""
 
     _consumer: type[C]
@@ -310,14 +298,13 @@ class LeaseFacade(ProcessBoundFacade[TrioLease]):
         return finished
 
 
-G = TypeVar("G", bound=GroupFacade[Any])
-U = TypeVar("U", bound=SubscriptionFacade)
-A = TypeVar("A", bound=JobHandleFacade)
-Q = TypeVar("Q", bound=QueueFacade)
-W = TypeVar("W", bound=ProcessBoundFacade[Any])
-
-
-class ClientFacade(Facade[TrioClient], Generic[G, U, A, Q, W]):
+class ClientFacade[
+    G: GroupFacade[Any],
+    U: SubscriptionFacade,
+    A: JobHandleFacade,
+    Q: QueueFacade,
+    W: ProcessBoundFacade[Any],
+](Facade[TrioClient]):
     """A cluster client. Every method may raise a `TremulaError`."""
 
     _group: type[G]

@@ -8,7 +8,7 @@ base.py.
 
 from collections.abc import Iterator
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.client.api.jobs.handle import TrioJob
@@ -25,8 +25,6 @@ from tremula.client.facades.proxy import (
     wait_for_result,
 )
 from tremula.records.tuples import Subspace
-
-J = TypeVar("J", bound=JobFacade)
 
 
 class CollectionFacade(Facade[Collection]):
@@ -48,7 +46,7 @@ class BlockingCollection(CollectionFacade, BlockingForm):
     """Records with secondary indexes; see `tremula.client.api.records.collection.Collection`."""
 
 
-class JobsFacade(ProcessBoundFacade[Jobs], Generic[J]):
+class JobsFacade[J: JobFacade](ProcessBoundFacade[Jobs]):
     """An iterator over the jobs of a queue; see `tremula.client.api.jobs.consumer.Jobs`."""
 
     _job: type[J]

@@ -16,7 +16,7 @@ Releasing it twice does no harm.
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Generic, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from tremula.client.api.client import TrioClient
 from tremula.client.api.locks import Election, Lock, LockOptions, OpenBlocks
@@ -70,10 +70,7 @@ class HeldLockFacade(ProcessBoundFacade[TrioHeldLock]):
         return finished
 
 
-HeldForm = TypeVar("HeldForm", bound=HeldLockFacade)
-
-
-class LockFacade(Facade[Lock], Generic[HeldForm]):
+class LockFacade[HeldForm: HeldLockFacade](Facade[Lock]):
     """A lock, a semaphore or a campaign; see `tremula.client.api.locks.Lock`."""
 
     _held_class: type[HeldForm]
@@ -90,10 +87,7 @@ class LockFacade(Facade[Lock], Generic[HeldForm]):
         return self._held_class(self._lifetime, portal, lock._prepare(is_try))
 
 
-LockForm = TypeVar("LockForm", bound=LockFacade[Any])
-
-
-class ElectionFacade(Facade[Election], Generic[LockForm]):
+class ElectionFacade[LockForm: LockFacade[Any]](Facade[Election]):
     """An election; see `tremula.client.api.locks.Election`."""
 
     _lock_class: type[LockForm]
@@ -108,10 +102,9 @@ class ElectionFacade(Facade[Election], Generic[LockForm]):
         )
 
 
-ElectionForm = TypeVar("ElectionForm", bound=ElectionFacade[Any])
-
-
-class LockingFacade(Facade[TrioClient], Generic[LockForm, ElectionForm]):
+class LockingFacade[LockForm: LockFacade[Any], ElectionForm: ElectionFacade[Any]](
+    Facade[TrioClient]
+):
     """The client's methods that create locks; see `tremula.client.api.locks.Locking`."""
 
     _lock_class: type[LockForm]

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tremula.client.api.client import TrioClient, open_trio_client, record_exit_error
 from tremula.client.api.groups.delivery import Delivery, Effect, verdict_of
@@ -35,8 +35,6 @@ if TYPE_CHECKING:
 
     from tremula.net.dialer import Dialer
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 TrioStarter = Callable[[Callable[[], Awaitable[None]]], Callable[[], object]]
 """Starts an async function under trio, and returns a function that waits for it to finish."""
@@ -149,7 +147,7 @@ class Portal:
             self._wait = thread.join
         self._started.result()
 
-    def call(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
+    def call[T](self, function: Callable[[], Awaitable[T]]) -> Future[T]:
         """Run an async function in the portal's thread."""
         future: Future[T] = _new_future()
         if self.is_inherited:
@@ -259,7 +257,7 @@ class Portal:
         problem = "" if self._client is None else self._client.dispatcher.problem
         return Closed(forks.FORKED if self.is_inherited else problem or self._problem)
 
-    def _begin(self, function: Callable[[], Awaitable[T]], future: Future[T]) -> None:
+    def _begin[T](self, function: Callable[[], Awaitable[T]], future: Future[T]) -> None:
         try:
             if self._nursery is None:
                 raise self._closed_error()
@@ -268,7 +266,7 @@ class Portal:
         except Closed, RuntimeError:
             self._resolve(future, error=self._closed_error())
 
-    async def _work(self, function: Callable[[], Awaitable[T]], future: Future[T]) -> None:
+    async def _work[T](self, function: Callable[[], Awaitable[T]], future: Future[T]) -> None:
         HAS_WRITTEN.set(False)
         try:
             with trio.CancelScope() as scope:
@@ -356,29 +354,29 @@ class Portal:
                 self._nursery = None
 
 
-async def _with_traceparent(traceparent: str, function: Callable[[], Awaitable[T]]) -> T:
+async def _with_traceparent[T](traceparent: str, function: Callable[[], Awaitable[T]]) -> T:
     """Call a function in the trace of the calling thread. The task has its own context."""
     tracing.CURRENT.set(traceparent)
     return await function()
 
 
-async def _within_hook(hook: causes.Hook, function: Callable[[], Awaitable[T]]) -> T:
+async def _within_hook[T](hook: causes.Hook, function: Callable[[], Awaitable[T]]) -> T:
     """Call a function for the hook that runs in the calling thread."""
     causes.CURRENT.set(hook)
     return await function()
 
 
-class PortalIterator(Protocol[T_co]):
+class PortalIterator[T](Protocol):
     """An iterator that runs in the portal's thread."""
 
-    async def __anext__(self) -> T_co:
+    async def __anext__(self) -> T:
         """Wait for the next item."""
 
-    def next_nowait(self) -> T_co | None:
+    def next_nowait(self) -> T | None:
         """Return the next buffered item, or None."""
 
 
-class CrossThreadBuffer(Generic[T]):
+class CrossThreadBuffer[T]:
     """Transfers the items of a `PortalIterator` to another thread in batches."""
 
     def __init__(self, portal: Portal, make: Callable[[], PortalIterator[T]]) -> None:

@@ -21,20 +21,12 @@ from typing import (
     ClassVar,
     Concatenate,
     Final,
-    Generic,
-    ParamSpec,
     Protocol,
-    TypeVar,
     overload,
 )
 
 from tremula.client.connection.drivers import CallerDriver
 from tremula.client.connection.drivers.blocking import BlockingDriver, complete, release_if_held
-
-P = ParamSpec("P")
-T = TypeVar("T")
-S = TypeVar("S")
-S_co = TypeVar("S_co", covariant=True)
 
 _POLL_S: Final = 0.25 if sys.platform == "win32" else None
 """On Windows, Ctrl-C does not interrupt a wait for a lock."""
@@ -43,11 +35,11 @@ _POLL_S: Final = 0.25 if sys.platform == "win32" else None
 class PortalCalls(Protocol):
     """The part of a `Portal` that a proxy needs."""
 
-    def call(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
+    def call[T](self, function: Callable[[], Awaitable[T]]) -> Future[T]:
         """Run an async function in the client's thread."""
 
 
-class Proxy(Generic[S_co]):
+class Proxy[S_co]:
     """A proxy for an object of the client."""
 
     def _direct(self, driver: type[CallerDriver]) -> S_co | None:
@@ -63,7 +55,7 @@ class Proxy(Generic[S_co]):
         """Return the portal, and the object in its thread."""
         raise NotImplementedError
 
-    def _begin(
+    def _begin[**P, T](
         self,
         method: Callable[Concatenate[S_co, P], Awaitable[T]],
         *args: P.args,
@@ -74,7 +66,7 @@ class Proxy(Generic[S_co]):
         return portal.call(lambda: method(target, *args, **kwargs))
 
 
-def wait_for_result(future: Future[T], poll_interval_s: float | None = _POLL_S) -> T:
+def wait_for_result[T](future: Future[T], poll_interval_s: float | None = _POLL_S) -> T:
     try:
         # The future's own ways to wait are not safe from KeyboardInterrupt.
         finished = threading.Lock()
@@ -89,7 +81,7 @@ def wait_for_result(future: Future[T], poll_interval_s: float | None = _POLL_S) 
         raise
 
 
-def blocking(
+def blocking[S, **P, T](
     method: Callable[Concatenate[S, P], Awaitable[T]],
 ) -> Callable[Concatenate[Proxy[S], P], T]:
     """Wrap an async method as a blocking method."""
@@ -104,7 +96,7 @@ def blocking(
     return call
 
 
-def blocking_stream(method: Callable[..., AsyncIterator[T]]) -> Callable[..., Iterator[T]]:
+def blocking_stream[T](method: Callable[..., AsyncIterator[T]]) -> Callable[..., Iterator[T]]:
     """Wrap an async iterator method that needs the portal as a blocking iterator."""
 
     @wraps(method)
@@ -120,7 +112,7 @@ def blocking_stream(method: Callable[..., AsyncIterator[T]]) -> Callable[..., It
     return call
 
 
-def blocking_iterator(method: Callable[..., AsyncGenerator[T]]) -> Callable[..., Iterator[T]]:
+def blocking_iterator[T](method: Callable[..., AsyncGenerator[T]]) -> Callable[..., Iterator[T]]:
     """Wrap an async generator method that only makes requests as a blocking iterator."""
 
     @wraps(method)
@@ -154,7 +146,7 @@ class Form:
                 setattr(cls, name, wrap(declared.method))
 
 
-class SharedMethod(Generic[P, T]):
+class SharedMethod[**P, T]:
     """Declares a trio method once for the blocking and the asyncio form of a proxy."""
 
     def __init__(self, method: Callable[Concatenate[Any, P], Awaitable[T]]) -> None:
@@ -171,7 +163,7 @@ class SharedMethod(Generic[P, T]):
         def __get__(self, proxy: Form | None, owner: type) -> Any: ...
 
 
-class SharedIterator(Generic[P, T]):
+class SharedIterator[**P, T]:
     """Like `SharedMethod`, for a method that returns an async iterator."""
 
     def __init__(self, method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> None:
@@ -188,11 +180,11 @@ class SharedIterator(Generic[P, T]):
         def __get__(self, proxy: Form | None, owner: type) -> Any: ...
 
 
-class SharedStream(SharedIterator[P, T]):
+class SharedStream[**P, T](SharedIterator[P, T]):
     """A `SharedIterator` that subscribes, and so runs in the portal's thread."""
 
 
-class SharedAttribute(property, Generic[T]):
+class SharedAttribute[T](property):
     """Declares a read-only attribute that has the same name on the proxy's object."""
 
     def __set_name__(self, owner: type, name: str) -> None:

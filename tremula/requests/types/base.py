@@ -5,14 +5,12 @@ A TypedDict is a map on the wire, and a NamedTuple is an array.
 
 from collections.abc import Callable, Mapping
 from enum import Enum
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypedDict, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypedDict
 
 from pydantic import AfterValidator, Field, with_config
 
 from tremula.events.topics import validate_pattern
 from tremula.values.doc import Doc as Doc
-
-_Map = TypeVar("_Map", bound=type)
 
 
 class Check(Enum):
@@ -26,12 +24,12 @@ closed: Final = with_config(extra="forbid")
 """Decorates a map in which unknown keys are refused."""
 
 
-def with_fields(fields: Mapping[str, Any]) -> Callable[[_Map], _Map]:
+def with_fields[Map: type](fields: Mapping[str, Any]) -> Callable[[Map], Map]:
     """Decorate a map whose fields are all optional, to add computed fields to them."""
 
-    def extend(declared: _Map) -> _Map:
+    def extend(declared: Map) -> Map:
         build: Any = TypedDict
-        extended: _Map = build(
+        extended: Map = build(
             declared.__name__, {**declared.__annotations__, **fields}, total=False
         )
         extended.__doc__ = declared.__doc__

@@ -4,29 +4,27 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any, Protocol, SupportsIndex, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, SupportsIndex, overload
 
 if TYPE_CHECKING:
     from tremula.records.indexes import Codec, Index, Record
     from tremula.records.tuples import Key, Subspace
     from tremula.values.units import Duration
 
-T = TypeVar("T")
-
 
 class AsyncStore(Protocol):
     """The type of a `Store` in an async function. Its reads must be awaited, and writes may be."""
 
     @overload
-    async def get(self, key: str, type: type[T]) -> T | None: ...
+    async def get[T](self, key: str, type: type[T]) -> T | None: ...
     @overload
     async def get(self, key: str, type: object = ...) -> Any | None: ...
     @overload
-    async def get_many(self, keys: Iterable[str], type: type[T]) -> dict[str, T]: ...
+    async def get_many[T](self, keys: Iterable[str], type: type[T]) -> dict[str, T]: ...
     @overload
     async def get_many(self, keys: Iterable[str], type: object = ...) -> dict[str, Any]: ...
     @overload
-    async def range(
+    async def range[T](
         self,
         start: str = "",
         end: str = "",

@@ -7,11 +7,9 @@ function depends on previous values. The attempt reports that to the cluster thr
 
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tremula.events.key_changes import READ_OLD, READ_UNKNOWN, Reason
-
-T = TypeVar("T")
 
 
 class _ReadTracking:
@@ -24,7 +22,7 @@ class _ReadTracking:
 
 
 @dataclass(frozen=True, repr=False)
-class Change(_ReadTracking, Generic[T]):
+class Change[T](_ReadTracking):
     """What a hook with `keys` gets for one key, with its values decoded as `T`."""
 
     key: str  # the whole key, with its prefix
@@ -43,13 +41,13 @@ class Change(_ReadTracking, Generic[T]):
 class _OldField:
     """The descriptor that records reads of `Change.old`."""
 
-    def __get__(self, change: Change[T] | None, owner: type | None = None) -> object:
+    def __get__[T](self, change: Change[T] | None, owner: type | None = None) -> object:
         if change is None:
             return None  # the field's default
         object.__setattr__(change, "_is_old_read", True)
         return change.__dict__["old"]
 
-    def __set__(self, change: Change[T], value: object) -> None:
+    def __set__[T](self, change: Change[T], value: object) -> None:
         change.__dict__["old"] = value
 
 

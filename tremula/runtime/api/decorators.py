@@ -15,9 +15,7 @@ from typing import (
     Concatenate,
     Final,
     Never,
-    ParamSpec,
     Protocol,
-    TypeVar,
     Unpack,
     cast,
     overload,
@@ -40,14 +38,9 @@ from tremula.values.units import Duration, format_timedeltas
 
 LOOP: Final = "__tremula_loop__"
 ISOLATION: Final = "__tremula_isolation__"
-_F = TypeVar("_F", bound=Callable[..., Any])
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
-_E = TypeVar("_E", bound=Effects | None)
 # Matches only a result of type list[Any], which a type checker would otherwise take for effects.
-_L = TypeVar("_L", bound=list[Never])
 _Errors = type[Exception] | Iterable[type[Exception]]
-_Async = Coroutine[Any, Any, _R]
+type _Async[R] = Coroutine[Any, Any, R]
 
 CALLBACKS: Final[list[tuple[str, Callable[[], object]]]] = []
 """The callbacks in the order of their definition. This is global so that any helper module can have
@@ -58,13 +51,13 @@ CALLED_DIRECTLY: Final[set[object]] = set()
 """The start-up callbacks that the program has called itself, so `client.work` must not."""
 
 
-def hook(
+def hook[F: Callable[..., Any]](
     pattern: str | None = None,
     *,
     name: str | None = None,
     loop: Loop | None = None,
     **options: Unpack[HookOptions],
-) -> Callable[[_F], _F]:
+) -> Callable[[F], F]:
     """Mark a sync or async function as a handler for topics that match `pattern`.
 
     The function gets a `HookContext`. A second parameter without a default gets the payload, as
@@ -87,9 +80,9 @@ def hook(
     return _marker(pattern, name, loop, options)
 
 
-def _marker(
+def _marker[F: Callable[..., Any]](
     pattern: str | None, name: str | None, loop: Loop | None, options: Mapping[str, object]
-) -> Callable[[_F], _F]:
+) -> Callable[[F], F]:
     given = given_options(options)
     if pattern is None and "keys" in given:
         pattern = KEY_CHANGED
@@ -99,7 +92,7 @@ def _marker(
         vars(on_reset).update({MARK: Mark(None, name, {}), LOOP: loop})
     declared = Mark(pattern, name, given, on_reset=on_reset)
 
-    def mark(function: _F) -> _F:
+    def mark(function: F) -> F:
         set_mark(function, declared)
         setattr(function, LOOP, loop)
         return function
@@ -138,37 +131,37 @@ class JobDecorator(Protocol):
     """The result of `job(...)`. It keeps the types of a function's arguments and result."""
 
     @overload
-    def __call__(
-        self, function: Callable[Concatenate[Any, _P], _Async[_L]], /
-    ) -> JobFunction[_P, _L, _Async[_L]]: ...
+    def __call__[**P, L: list[Never]](
+        self, function: Callable[Concatenate[Any, P], _Async[L]], /
+    ) -> JobFunction[P, L, _Async[L]]: ...
     @overload
-    def __call__(
-        self, function: Callable[Concatenate[Any, _P], _L], /
-    ) -> JobFunction[_P, _L, _L]: ...
+    def __call__[**P, L: list[Never]](
+        self, function: Callable[Concatenate[Any, P], L], /
+    ) -> JobFunction[P, L, L]: ...
     @overload
-    def __call__(
-        self, function: Callable[Concatenate[Any, _P], _Async[_E]], /
-    ) -> JobFunction[_P, None, _Async[_E]]: ...
+    def __call__[**P, E: Effects | None](
+        self, function: Callable[Concatenate[Any, P], _Async[E]], /
+    ) -> JobFunction[P, None, _Async[E]]: ...
     @overload
-    def __call__(
-        self, function: Callable[Concatenate[Any, _P], _E], /
-    ) -> JobFunction[_P, None, _E]: ...
+    def __call__[**P, E: Effects | None](
+        self, function: Callable[Concatenate[Any, P], E], /
+    ) -> JobFunction[P, None, E]: ...
     @overload
-    def __call__(
-        self, function: Callable[Concatenate[Any, _P], _Async[WithEffects[_R]]], /
-    ) -> JobFunction[_P, _R, _Async[WithEffects[_R]]]: ...
+    def __call__[**P, R](
+        self, function: Callable[Concatenate[Any, P], _Async[WithEffects[R]]], /
+    ) -> JobFunction[P, R, _Async[WithEffects[R]]]: ...
     @overload
-    def __call__(
-        self, function: Callable[Concatenate[Any, _P], _Async[_R]], /
-    ) -> JobFunction[_P, _R, _Async[_R]]: ...
+    def __call__[**P, R](
+        self, function: Callable[Concatenate[Any, P], _Async[R]], /
+    ) -> JobFunction[P, R, _Async[R]]: ...
     @overload
-    def __call__(
-        self, function: Callable[Concatenate[Any, _P], WithEffects[_R]], /
-    ) -> JobFunction[_P, _R, WithEffects[_R]]: ...
+    def __call__[**P, R](
+        self, function: Callable[Concatenate[Any, P], WithEffects[R]], /
+    ) -> JobFunction[P, R, WithEffects[R]]: ...
     @overload
-    def __call__(
-        self, function: Callable[Concatenate[Any, _P], _R], /
-    ) -> JobFunction[_P, _R, _R]: ...
+    def __call__[**P, R](
+        self, function: Callable[Concatenate[Any, P], R], /
+    ) -> JobFunction[P, R, R]: ...
 
 
 def job(

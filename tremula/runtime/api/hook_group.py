@@ -9,15 +9,13 @@ each pattern.
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar, Unpack
+from typing import Any, NamedTuple, Unpack
 
 from tremula.events.key_changes import RESET
 from tremula.runtime.api.decorators import LOOP, given_options
 from tremula.runtime.api.hook_options import HookOptions
 from tremula.runtime.api.marks import MARK, Mark, function_name, set_mark
 from tremula.runtime.project import Loop
-
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class GroupFunction(NamedTuple):
@@ -54,7 +52,9 @@ class HookGroup:
         self.__module__ = self._namespace.get("__name__", "")
         setattr(self, MARK, Mark(None, name, self._options, group=self))
 
-    def hook(self, pattern: str, *, loop: Loop | None = None) -> Callable[[_F], _F]:
+    def hook[F: Callable[..., Any]](
+        self, pattern: str, *, loop: Loop | None = None
+    ) -> Callable[[F], F]:
         """Add a sync or async function for topics that match `pattern`, as `@hook` does.
 
         No topic may match two patterns of a group.
@@ -69,7 +69,7 @@ class HookGroup:
             )
         declared = Mark(pattern, self.name, self._options, group=self)
 
-        def mark(function: _F) -> _F:
+        def mark(function: F) -> F:
             set_mark(function, declared)
             setattr(function, LOOP, loop or self._loop)
             self._added.append((declared, function))

@@ -30,7 +30,7 @@ from collections.abc import (
     Sequence,
 )
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final, SupportsIndex, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, SupportsIndex, cast, overload
 
 from tremula import effects
 from tremula.effects import Effect
@@ -57,8 +57,6 @@ if TYPE_CHECKING:  # most programs never need them
     from tremula.records.indexes import Codec, Index
     from tremula.records.tuples import Key, Subspace
     from tremula.runtime.api.store_collection import StoreCollection
-
-T = TypeVar("T")
 
 
 class _Done:
@@ -126,7 +124,7 @@ class Store:
         self._is_closed = False
 
     @overload
-    def get(self, key: str, type: type[T]) -> T | None: ...
+    def get[T](self, key: str, type: type[T]) -> T | None: ...
     @overload
     def get(self, key: str, type: object = ...) -> Any | None: ...
     def get(self, key: str, type: Any = Any) -> Any:
@@ -146,7 +144,7 @@ class Store:
         return self._values.decode(key, self._current(key), type)
 
     @overload
-    def get_many(self, keys: Iterable[str], type: type[T]) -> dict[str, T]: ...
+    def get_many[T](self, keys: Iterable[str], type: type[T]) -> dict[str, T]: ...
     @overload
     def get_many(self, keys: Iterable[str], type: object = ...) -> dict[str, Any]: ...
     def get_many(self, keys: Iterable[str], type: Any = Any) -> dict[str, Any]:
@@ -162,7 +160,7 @@ class Store:
         return self._run(read())
 
     @overload
-    def range(
+    def range[T](
         self,
         start: str = "",
         end: str = "",
@@ -307,7 +305,7 @@ class Store:
         self._writes.append(effect)
         return _DONE if self._is_async else None  # type: ignore[return-value]
 
-    def _run(self, read: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, read: Coroutine[Any, Any, T]) -> T:
         return read if self._is_async else finish(read)  # type: ignore[return-value]
 
     async def _fetch(self, request: Callable[..., Any], *arguments: object) -> Any:

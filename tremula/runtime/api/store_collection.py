@@ -7,7 +7,7 @@ attempt's `Store`, so that they commit together with the event or job.
 
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from tremula import effects
 from tremula.effects import Effect
@@ -17,8 +17,6 @@ from tremula.runtime.api.stored_values import StoredValues
 from tremula.values.read_sets import successor
 from tremula.values.typed_json.changes import warn_once
 
-T = TypeVar("T")
-
 
 class _Store(Protocol):
     _got: set[str]
@@ -26,7 +24,7 @@ class _Store(Protocol):
     _values: StoredValues
 
     def _check_expiry(self, put: Sequence[Any], earlier: Iterable[Effect]) -> None: ...
-    def _run(self, read: Coroutine[Any, Any, T]) -> T: ...
+    def _run[T](self, read: Coroutine[Any, Any, T]) -> T: ...
     def _write(self, effect: Effect) -> None: ...
     def _note_overwrite(self, key: str) -> None: ...
     async def _read_keys(self, keys: Iterable[str]) -> dict[str, bytes]: ...

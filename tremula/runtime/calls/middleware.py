@@ -7,13 +7,11 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.calls.context import JobContext
 
-F = TypeVar("F", bound=Callable[[JobContext], Iterator[None]])
-H = TypeVar("H", bound=Callable[[HookContext], Iterator[None]])
 Wrapper = Callable[[Any], AbstractContextManager[None]]
 Middleware = OrderedDict[object, Wrapper]
 """From the outermost to the innermost."""
@@ -22,7 +20,7 @@ JOB_MIDDLEWARE: Final[Middleware] = OrderedDict()
 HOOK_MIDDLEWARE: Final[Middleware] = OrderedDict()
 
 
-def job_middleware(function: F) -> F:
+def job_middleware[F: Callable[[JobContext], Iterator[None]]](function: F) -> F:
     """Run a generator function around each attempt of a job or workflow, sync or async.
 
     It gets the `JobContext`, and the attempt runs at its one `yield`, which raises the attempt's
@@ -32,7 +30,7 @@ def job_middleware(function: F) -> F:
     return function
 
 
-def hook_middleware(function: H) -> H:
+def hook_middleware[H: Callable[[HookContext], Iterator[None]]](function: H) -> H:
     """Like `job_middleware`, for hooks. It gets the `HookContext`. One function can have both."""
     _register(HOOK_MIDDLEWARE, "@hook_middleware", function)
     return function

@@ -1,7 +1,7 @@
 """The effect `send`: a publish that names a hook's function, so that its payload has a type."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from tremula.effects import Effect, publish, publish_later
 from tremula.events.topics import is_reserved
@@ -11,11 +11,9 @@ from tremula.runtime.calls.payloads import encode_for_hook
 from tremula.values.hazards import CURRENT_CONTEXT
 from tremula.values.units import Duration
 
-Payload = TypeVar("Payload")
-
 
 @overload
-def send(
+def send[Payload](
     hook: Callable[[Any, Payload], object],
     payload: Payload,
     *,

@@ -4,13 +4,11 @@ from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tremula.net.address import parse_address
 from tremula.runtime.processes.resources import core_count
 from tremula.values.units import parse_size
-
-T = TypeVar("T")
 
 PROCESS_OPTIONS: Final = ("max_jobs", "max_memory", "kill_memory", "reload", "health")
 
@@ -95,7 +93,7 @@ def positive(text: str) -> int:
     return int(text)
 
 
-def argument(parse: Callable[[str], T]) -> Callable[[str], T]:
+def argument[T](parse: Callable[[str], T]) -> Callable[[str], T]:
     """Wrap a parser so that argparse shows its message."""
 
     def parse_argument(text: str) -> T:

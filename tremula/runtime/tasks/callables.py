@@ -16,12 +16,10 @@ from contextvars import ContextVar
 from functools import partial
 from itertools import starmap
 from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from tremula.lazy_imports import trio
 from tremula.runtime.tasks.wrong_loop import wrong_loop_behind
-
-T = TypeVar("T")
 
 SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))
 _DEFERRED: Final = (
@@ -62,7 +60,7 @@ def validate_callable(function: object) -> str | None:
     return None
 
 
-def call_blocking(function: Callable[[T], object], argument: T) -> object:
+def call_blocking[T](function: Callable[[T], object], argument: T) -> object:
     """Call a sync function in this thread, and wait here if it returns a future.
 
     Return its result, or an awaitable that the caller must pass to `resolve`. Raises NotRun.
@@ -96,7 +94,7 @@ def _exit_forked_child(error: BaseException) -> NoReturn:
         os._exit(status)
 
 
-async def await_future(future: Future[T]) -> T:
+async def await_future[T](future: Future[T]) -> T:
     """Wait for a future under trio, and cancel it if the wait is cancelled."""
     done, token = trio.Event(), trio.lowlevel.current_trio_token()
 

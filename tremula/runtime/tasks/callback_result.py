@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from tremula.lazy_imports import trio
 
-T = TypeVar("T")
 Done = Callable[[object], None]
 """A result callback. It is called exactly once, immediately or later."""
 
 
-class CallbackResult(Generic[T]):
+class CallbackResult[T]:
     """The result of work that was started with `set` as its callback."""
 
     def __init__(self) -> None:

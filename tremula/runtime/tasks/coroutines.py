@@ -1,12 +1,10 @@
 """Share code between async and sync functions."""
 
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def finish(coroutine: Coroutine[Any, Any, T]) -> T:
+def finish[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that blocks instead of yielding."""
     try:
         coroutine.send(None)

@@ -15,9 +15,7 @@ import traceback
 from collections.abc import Callable
 from functools import cache
 from types import FunctionType
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 _RETRY_S: Final = 0.002
 _CLEANUP_FUNCTIONS: Final = frozenset(
@@ -55,7 +53,7 @@ class Interruption:
         self._was_raised = False
         self._lock = threading.Lock()
 
-    def run(self, function: Callable[[], T]) -> T:
+    def run[T](self, function: Callable[[], T]) -> T:
         """Call the function in this thread, where `request` can interrupt it. Hot path."""
         try:
             self._thread = threading.get_ident()

@@ -8,11 +8,10 @@ Python, under which it was stored before it got an alias. `Shape.locate` accepts
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from functools import cached_property, lru_cache
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from tremula.values.typed_json.records import is_model
 
-T = TypeVar("T")
 Schema = Mapping[str, Any]
 Path = tuple[str | int, ...]
 
@@ -285,7 +284,7 @@ class ClassSchema:
 schema_of: Final[Callable[[Any], ClassSchema]] = lru_cache(1_024)(ClassSchema)
 
 
-def without_python_names(decode: Callable[..., T], *arguments: Any) -> T:
+def without_python_names[T](decode: Callable[..., T], *arguments: Any) -> T:
     """Decode data of another program, in which the name of an aliased field may mean another."""
     token = READS_PYTHON_NAMES.set(False)
     try:

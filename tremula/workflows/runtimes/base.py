@@ -14,12 +14,11 @@ from concurrent.futures import Future
 from enum import Enum, auto
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from tremula.workflows.runtimes.step_thread import StepThread
 from tremula.workflows.runtimes.turns import Turn
 
-T = TypeVar("T")
 Request = Callable[[str, list[Any]], Any]
 
 _THREAD_POLL_S: Final = 0.02
@@ -125,11 +124,11 @@ class Runtime(ABC):
     async def request(self, name: str, args: list[Any]) -> Any:
         return await self._request(name, args)
 
-    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+    async def shield[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Finish `work` even if the function cancels this task, which its next await notices."""
         return await work
 
-    async def shield_repeatable(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def shield_repeatable[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Like `shield`, but cheaper: only a cancellation starts `work` again, shielded."""
         return await work()
 

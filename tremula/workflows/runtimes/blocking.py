@@ -17,7 +17,7 @@ from concurrent.futures import Future, wait
 from contextvars import ContextVar
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import outcome
 
@@ -27,8 +27,6 @@ from tremula.runtime.tasks.callables import NotRun, call_blocking
 from tremula.runtime.tasks.coroutines import finish
 from tremula.workflows.runtimes.base import Request, RunningStep, Runtime
 from tremula.workflows.runtimes.step_thread import StepThread, start_thread
-
-T = TypeVar("T")
 
 _STOP_POLL_S: Final = 0.05
 CALL_IN_LOOP: ContextVar[Callable[[Callable[[], Awaitable[Any]]], Any]] = ContextVar("call_in_loop")
@@ -109,7 +107,7 @@ class _TurnTakingRuntime(BlockingRuntime):
         """Skip it, because a second thread would not be deterministic."""
 
 
-async def take_turns(main: Callable[[Runtime], Coroutine[Any, Any, T]], request: Request) -> T:
+async def take_turns[T](main: Callable[[Runtime], Coroutine[Any, Any, T]], request: Request) -> T:
     """Run a sync workflow for a node that calls handlers in its own loop, as a simulated one does.
 
     The loop stands still while the thread runs, and sends its requests, so this is deterministic.

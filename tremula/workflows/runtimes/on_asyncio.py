@@ -18,7 +18,7 @@ from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tremula.private_names import of_asyncio as introspection
 from tremula.runtime.tasks.callables import is_async, resolve
@@ -37,7 +37,6 @@ from tremula.workflows.runtimes.base import (
 
 introspection.check_for_workflows()
 
-T = TypeVar("T")
 
 _FUNCTION_OF: Final[ContextVar[AsyncioRuntime | None]] = ContextVar("function_of", default=None)
 """The runtime whose workflow function is executing. None in steps and in shielded work."""
@@ -121,13 +120,13 @@ class AsyncioRuntime(LoopRuntime):
         # `asyncio.run` cancels all tasks together, so the supervisor may not have noticed yet.
         return self._supervisor.cancelling() > 0
 
-    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+    async def shield[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Finish `work` even if the function cancels this task, whose next await is cancelled."""
         if _FUNCTION_OF.get() is not self:
             return await work
         return await self._run_shielded(work, cancellations=0)
 
-    async def shield_repeatable(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def shield_repeatable[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Like `shield`, for work that is safe to repeat. It needs no task unless it is cancelled.
 
         The work first runs unshielded. After a cancellation it starts again, shielded.
@@ -144,7 +143,7 @@ class AsyncioRuntime(LoopRuntime):
         finally:
             _FUNCTION_OF.reset(token)
 
-    async def _run_shielded(self, work: Coroutine[Any, Any, T], cancellations: int) -> T:
+    async def _run_shielded[T](self, work: Coroutine[Any, Any, T], cancellations: int) -> T:
         """Await work in another task, and hold back this task's cancellation until it ends."""
         task = self.current_task()
         inner = self._loop.create_task(work, context=_context_for(None))

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from math import inf, isfinite
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 from trio.lowlevel import Task
@@ -29,7 +29,6 @@ from tremula.workflows.runtimes.trio_task_order import TaskOrder
 
 of_trio.check_for_workflows()
 
-T = TypeVar("T")
 
 _ROUNDS_MAX: Final = 32  # so that a task that polls cannot hold up the scheduler
 
@@ -147,7 +146,7 @@ class TrioRuntime(LoopRuntime):
     def is_worker_stopping(self) -> bool:
         return self._is_stopping
 
-    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+    async def shield[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Finish `work` even if the function cancels this task."""
         if self._is_stopping or self.current_task() is self._supervisor:
             return await work
@@ -159,7 +158,7 @@ class TrioRuntime(LoopRuntime):
                 del self._shields[scope]
         raise AssertionError("nothing cancels the scope")
 
-    async def shield_repeatable(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def shield_repeatable[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run work that is safe to repeat, and only after a cancellation again with a shield."""
         try:
             return await work()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import outcome
 
@@ -16,8 +16,6 @@ from tremula.runtime.calls.logs import CURRENT
 from tremula.runtime.calls.middleware import close_django_connections
 from tremula.runtime.tasks.interruption import Interruption
 from tremula.workflows.runtimes.supervision import SupervisedChannel
-
-T = TypeVar("T")
 
 
 class StepThread:
@@ -43,7 +41,7 @@ class StepThread:
             self._context.job.note_interruption()
 
 
-def start_thread(function: Callable[[], T], name: str | None = None) -> Future[T]:
+def start_thread[T](function: Callable[[], T], name: str | None = None) -> Future[T]:
     """Start a function in a daemon thread, which is abandoned if the caller stops waiting."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()

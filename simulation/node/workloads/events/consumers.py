@@ -9,7 +9,7 @@ only, and a redelivery has a higher token.
 from collections.abc import Sequence
 from functools import partial
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 
@@ -29,7 +29,6 @@ from tremula.events.event import Event
 from tremula.groups.assignment import partition_of
 from tremula.values.units import as_duration
 
-C = TypeVar("C", bound="Consumers")
 MEMBERS = 3
 NUMBER_FROM = 600  # each client number identifies a simulated host
 KEYS = [f"k{number}" for number in range(5)]
@@ -193,7 +192,7 @@ class EventProducer(LoopingClient[Consumers]):
         await self.call(f"publish {len(items)} to {topic}", request)
 
 
-class ConsumerProcess(RestartingClient[C]):
+class ConsumerProcess[C: "Consumers"](RestartingClient[C]):
     """A consumer process that is restarted again and again."""
 
     LIFETIME_S = 5.0

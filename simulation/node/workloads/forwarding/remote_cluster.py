@@ -9,7 +9,7 @@ advances that key, so that a repeated transaction has no effect.
 
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -17,8 +17,6 @@ from tremula.client import Entry
 from tremula.client.api.results import Decided, Page
 from tremula.effects import Effect
 from tremula.errors import Rejected
-
-T = TypeVar("T")
 
 LATENCY_S: Final = 0.05
 LATE_PROBABILITY: Final = 0.01
@@ -107,7 +105,7 @@ class RemoteCluster:
         if self.keys.get(position_key) is before:
             self.put(position_key, revision.encode())
 
-    async def request(self, do: Callable[[], T | Rejected]) -> T:
+    async def request[T](self, do: Callable[[], T | Rejected]) -> T:
         """Send a request, which still proceeds if its sender is cancelled."""
         assert self.nursery is not None, "the run has begun"
         results: list[T | Rejected] = []

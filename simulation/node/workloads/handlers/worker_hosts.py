@@ -7,7 +7,7 @@ survives and sometimes expires. The worker then has to find a node again by itse
 from abc import abstractmethod
 from collections.abc import Sequence
 from itertools import count
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 import trio
 
@@ -20,12 +20,10 @@ from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.runner.protocol import AttemptRequest
 
-W = TypeVar("W", bound=Workload)
-
 GRACES_S: Final = (0.2, 5.0)  # of a drain; the shorter one interrupts attempts
 
 
-class WorkerHost(FaultyHost[W]):
+class WorkerHost[W: Workload](FaultyHost[W]):
     """A subclass has the hooks and their code."""
 
     HOOKS: ClassVar[Sequence[dict[str, Any]]]

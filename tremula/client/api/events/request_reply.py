@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Unpack, overload
 
 from tremula.client.api import effects
 from tremula.client.api.events.publishing import trace_of, with_defaults
@@ -149,9 +149,7 @@ class RequestReply(Requesting):
         return bool(await self.request(*effect, trace=trace, **wait))
 
 
-P = TypeVar("P")
-R = TypeVar("R")
-Hook = Callable[[Any, P], R] | Callable[[Any], R]
+type Hook[P, R] = Callable[[Any, P], R] | Callable[[Any], R]
 
 
 class CallOptions(TimeoutOptions, total=False):
@@ -174,25 +172,25 @@ class AsyncCallTypes:
             self, hook: str, payload: object = ..., **options: Unpack[CallOptions]
         ) -> Any: ...
         @overload
-        async def call(
+        async def call[P](
             self,
             hook: Hook[P, Effects | Awaitable[Effects | None] | None],
             payload: P = ...,
             **options: Unpack[CallOptions],
         ) -> None: ...
         @overload
-        async def call(
+        async def call[P, R](
             self,
             hook: Hook[P, WithEffects[R] | Awaitable[WithEffects[R]]],
             payload: P = ...,
             **options: Unpack[CallOptions],
         ) -> R: ...
         @overload
-        async def call(
+        async def call[P, R](
             self, hook: Hook[P, Awaitable[R]], payload: P = ..., **options: Unpack[CallOptions]
         ) -> R: ...
         @overload
-        async def call(
+        async def call[P, R](
             self, hook: Hook[P, R], payload: P = ..., **options: Unpack[CallOptions]
         ) -> R: ...
         async def call(self, *args: Any, **options: Any) -> Any: ...
@@ -206,25 +204,27 @@ class BlockingCallTypes:
         @overload
         def call(self, hook: str, payload: object = ..., **options: Unpack[CallOptions]) -> Any: ...
         @overload
-        def call(
+        def call[P](
             self,
             hook: Hook[P, Effects | Awaitable[Effects | None] | None],
             payload: P = ...,
             **options: Unpack[CallOptions],
         ) -> None: ...
         @overload
-        def call(
+        def call[P, R](
             self,
             hook: Hook[P, WithEffects[R] | Awaitable[WithEffects[R]]],
             payload: P = ...,
             **options: Unpack[CallOptions],
         ) -> R: ...
         @overload
-        def call(
+        def call[P, R](
             self, hook: Hook[P, Awaitable[R]], payload: P = ..., **options: Unpack[CallOptions]
         ) -> R: ...
         @overload
-        def call(self, hook: Hook[P, R], payload: P = ..., **options: Unpack[CallOptions]) -> R: ...
+        def call[P, R](
+            self, hook: Hook[P, R], payload: P = ..., **options: Unpack[CallOptions]
+        ) -> R: ...
         def call(self, *args: Any, **options: Any) -> Any: ...
 
 

@@ -11,19 +11,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from functools import partial
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Final,
-    Generic,
-    Literal,
-    ParamSpec,
-    TypedDict,
-    TypeVar,
-    Unpack,
-    cast,
-    overload,
-)
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack, cast, overload
 
 from tremula.client.api import effects
 from tremula.client.api.jobs.options import Functions, Working
@@ -49,10 +37,6 @@ if TYPE_CHECKING:  # most programs and commands do not use jobs
     from tremula.jobs.updates import Update
     from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 
-Result_co = TypeVar("Result_co", covariant=True, default=Any)
-P = ParamSpec("P")
-T = TypeVar("T")
-Input = TypeVar("Input")
 
 COMPLETED: Final = "completed"
 SUBMIT_BATCH_MAX: Final = 500
@@ -87,7 +71,7 @@ class Changes(TypedDict, total=False):
     delay: Duration  # the time from now until it may start
 
 
-class TrioJobHandle(Generic[Result_co]):
+class TrioJobHandle[Result = Any]:
     """A handle for a submitted job."""
 
     def __init__(
@@ -113,7 +97,7 @@ class TrioJobHandle(Generic[Result_co]):
         found = dict(await self._requesting.request("job.show", args, **wait))
         return {**found, "result": self._value(found["result"])}
 
-    async def wait(self, **wait: Unpack[TimeoutOptions]) -> Result_co:
+    async def wait(self, **wait: Unpack[TimeoutOptions]) -> Result:
         """Wait for the job to finish and return its result. The default timeout is ten seconds.
 
         Raises JobFailed if the job is dead or cancelled, and Timeout. If its result could not be
@@ -141,7 +125,7 @@ class TrioJobHandle(Generic[Result_co]):
             from tremula.values import typed_json
 
             result = raises_malformed(typed_json.decode_result)(result, self.result_type)
-        return cast(Result_co, result)
+        return cast(Result, result)
 
     async def signal(self, name: str, value: object = None, **wait: Unpack[TimeoutOptions]) -> None:
         """Send a signal to a workflow's run. Raises Rejected("run_ended") if it is too late."""
@@ -362,7 +346,7 @@ class Queueing(Requesting):
         **options: Unpack[JobOptions],
     ) -> TrioJobHandle[Any]: ...
     @overload
-    async def submit(
+    async def submit[**P, T](
         self, function: Submittable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> TrioJobHandle[T]: ...
     @shows_first_overload
@@ -401,7 +385,7 @@ class Queueing(Requesting):
         return handles
 
     @overload
-    async def start_workflow(
+    async def start_workflow[Input, T](
         self,
         target: TypedTarget[Input, T],
         input: Input,
@@ -410,7 +394,7 @@ class Queueing(Requesting):
         **options: Unpack[JobOptions],
     ) -> TrioJobHandle[T]: ...
     @overload
-    async def start_workflow(
+    async def start_workflow[T](
         self,
         target: TargetWithoutInput[T],
         *,
@@ -444,7 +428,7 @@ class Queueing(Requesting):
         return TrioJobHandle(self, str(effect.arguments[0]), job_id, is_new, result_type)
 
     @overload
-    async def find_run(
+    async def find_run[T](
         self, target: TypedTarget[Any, T], id: str, **wait: Unpack[TimeoutOptions]
     ) -> TrioJobHandle[T]: ...
     @overload

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from types import TracebackType
-from typing import Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack, cast
+from typing import Final, Literal, NamedTuple, TypedDict, Unpack, cast
 
 from tremula.client.api import effects
 from tremula.client.api.events.subscription import Subscription
@@ -19,8 +19,6 @@ from tremula.client.api.requesting import Requesting, TimeoutOptions, in_ms
 from tremula.errors import LockTimeout, Malformed
 from tremula.lazy_imports import trio
 from tremula.values.units import Duration
-
-T = TypeVar("T")
 
 TTL_MS: Final = 15_000
 
@@ -55,7 +53,7 @@ class LockSummary(NamedTuple):
     waiters: int  # the number of contenders that wait
 
 
-class OpenBlocks(Generic[T]):
+class OpenBlocks[T]:
     """The acquisitions of the `with` blocks that tasks or threads have entered on one object."""
 
     def __init__(self) -> None:

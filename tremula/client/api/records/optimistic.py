@@ -1,7 +1,7 @@
 """Optimistic transactions: read keys, and write only if none of them has changed since."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tremula.client.api import effects
 from tremula.client.api.requesting import Requesting
@@ -12,8 +12,6 @@ from tremula.protocol import LINEARIZABLE
 from tremula.runtime.tasks import causes
 
 CONFLICT_ATTEMPTS: Final = 50  # with the default backoff, about 11 s
-
-T = TypeVar("T")
 
 
 class Transaction:
@@ -37,7 +35,7 @@ class Transaction:
         return not (await read_page(self.client, bounds, 1)).entries
 
 
-async def transact(
+async def transact[T](
     client: Requesting, prepare: Callable[[Transaction], Awaitable[T]]
 ) -> tuple[T, list[Any]]:
     """Prepare and commit a transaction, and repeat both after a conflict.

@@ -21,7 +21,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from tremula.client.connection import forks
 from tremula.client.connection.drivers import CALLING_BACK, REENTERED
@@ -30,10 +30,8 @@ from tremula.client.connection.drivers.exchange import Exchange, Request
 from tremula.client.connection.drivers.poller import Poller, seconds_until
 from tremula.errors import Closed
 
-T = TypeVar("T")
 
-
-def complete(awaitable: Awaitable[T]) -> T:
+def complete[T](awaitable: Awaitable[T]) -> T:
     """Run a client method on a `BlockingDriver`, which blocks and so never suspends it."""
     try:
         next(awaitable.__await__())

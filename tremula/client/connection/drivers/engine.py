@@ -19,7 +19,7 @@ from contextlib import closing, suppress
 from functools import partial
 from math import inf
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tremula import clocks, protocol
 from tremula.client.connection.connector import ATTEMPT_ERRORS, Affinity, Connector, Endpoint
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 
     Channel = TcpChannel | TlsChannel[TcpChannel]
 
-T = TypeVar("T")
 
 FRESH_S: Final = 0.001
 """A call that follows a step so closely does not check first whether the node has hung up."""
@@ -59,7 +58,7 @@ class Wait(NamedTuple):
     work: Callable[[], None] | None = None  # a blocking function to call instead of waiting
 
 
-Steps = Generator[Wait, None, T]
+type Steps[T] = Generator[Wait, None, T]
 
 
 class _Greeted(NamedTuple):
@@ -336,7 +335,7 @@ def _connect(addresses: list[connecting.Address], deadline: float) -> Steps[TcpC
     return TcpChannel(sock, SEND_BUFFER_BYTES_MAX)
 
 
-def _in_driver(resolve: Callable[[], T]) -> Steps[T]:
+def _in_driver[T](resolve: Callable[[], T]) -> Steps[T]:
     """Let the driver resolve a name between two steps, when it holds no lock."""
     outcomes: list[T | Exception] = []
 
@@ -353,7 +352,7 @@ def _in_driver(resolve: Callable[[], T]) -> Steps[T]:
     return outcomes[0]
 
 
-def _in_thread(function: Callable[[], T], deadline: float) -> Steps[T]:
+def _in_thread[T](function: Callable[[], T], deadline: float) -> Steps[T]:
     """Call a function that may hang in a thread, so that calls still time out."""
     future: Future[T] = Future()
 

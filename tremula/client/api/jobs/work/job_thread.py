@@ -5,14 +5,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.tasks.interruption import Interruption
-
-T = TypeVar("T")
 
 
 class JobThread:
@@ -27,7 +25,7 @@ class JobThread:
         self._thread = threading.Thread(target=self._run, name="tremula-job", daemon=True)
         self._thread.start()
 
-    async def run(self, function: Callable[[], T], on_interrupt: Callable[[], None]) -> T:
+    async def run[T](self, function: Callable[[], T], on_interrupt: Callable[[], None]) -> T:
         """Run a function and return its result. A cancellation raises `Stopped` in it."""
         interruption = Interruption(Stopped)
         self.start(partial(interruption.run, function))
