@@ -102,7 +102,6 @@ nav:
           - reference/imports.md
           - reference/etcd.md
           - reference/from-etcd-or-consul.md
-          - reference/older-forms.md
       - Rules for hooks:
           - reference/hook-semantics.md
           - reference/hook-operation.md

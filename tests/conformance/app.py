@@ -1,8 +1,5 @@
 """The application that every place loads. As a program, it runs its own jobs and hooks."""
 
-import sys
-from contextlib import ExitStack
-
 from tests.conformance import functions
 from tests.conformance.functions import *  # noqa: F403
 from tests.conformance.typed_jobs import *  # noqa: F403
@@ -20,7 +17,5 @@ def start() -> None:
 
 if __name__ == "__main__":
     jobs = [each for each in list(globals().values()) if hasattr(each, "using")]
-    with open_client() as client, ExitStack() as stack:
-        if "--only-jobs" not in sys.argv:  # nodes before 0.6 cannot run hooks in workers
-            stack.enter_context(client.hook_worker(functions))
+    with open_client() as client, client.hook_worker(functions):
         client.work("typed", jobs, concurrency=4)

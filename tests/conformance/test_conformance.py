@@ -321,7 +321,7 @@ async def test_a_small_request_limit_repeats_no_job_for_its_result(tmp_path: Pat
     ):
         calls = [(70_000,), (1,), (70_000,)]
         handles = await client.submit_many([submit(jobs.repeats, *each) for each in calls])
-        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, "-m", APP, "--only-jobs"):
+        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, "-m", APP):
             assert [await each.wait(timeout=LONG) for each in handles] == [None, "x", None]
             for handle in handles[::2]:
                 assert "the result is not kept" in (await handle.info())["log"]

@@ -26,13 +26,13 @@ from tremula.errors import (
 from tremula.values.rejection import Rejection
 
 EXAMPLES = {
-    "bool": True,
-    "str": "word",
-    "str | None": "word",
-    "int": 7,
-    "int | None": 7,
-    "list[str]": ["a:1", "b:2"],
-    "list[int]": [1, 2],
+    bool: True,
+    str: "word",
+    str | None: "word",
+    int: 7,
+    int | None: 7,
+    list[str]: ["a:1", "b:2"],
+    list[int]: [1, 2],
 }
 
 

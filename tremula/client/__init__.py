@@ -4,7 +4,7 @@ Applications import from `tremula`.
 
 Each part imports only those below it:
 
-    job_forms.py              the client that a worker's function gets
+    worker_clients.py         the client that a worker's function gets
     blocking.py, asyncio.py   the two other clients
     facades/                  what those share: proxies for the API's objects, and a trio thread
     api/                      all methods, written once as coroutines
@@ -24,19 +24,19 @@ from tremula.client.api.groups.delivery import Delivery
 from tremula.client.api.groups.group import Group
 from tremula.client.api.leases.lease import TrioLease
 from tremula.client.api.leases.requests import Leases
-from tremula.client.api.requesting import JobForms, Requesting
+from tremula.client.api.requesting import Requesting, WorkerSupport
 from tremula.client.api.results import DelayedEvent, Entry, Event, EventPage, Page
 from tremula.client.connection.connector import Endpoint
 from tremula.client.connection.options import ClientOptions
 
 
-def _load_job_forms() -> JobForms:
-    from tremula.client import job_forms  # it imports trio
+def _load_worker_support() -> WorkerSupport:
+    from tremula.client import worker_clients  # it imports trio
 
-    return job_forms
+    return worker_clients
 
 
-Requesting._load_job_forms = staticmethod(_load_job_forms)
+Requesting._load_worker_support = staticmethod(_load_worker_support)
 
 __all__ = [
     "ClientOptions",

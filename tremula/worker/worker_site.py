@@ -14,7 +14,7 @@ import trio
 from tremula.client.api.client import TrioClient, make_client
 from tremula.client.api.jobs.handle import start_attempt_span
 from tremula.client.api.jobs.work.starters import start_runs, starters_of
-from tremula.client.job_forms import WorkerClients
+from tremula.client.worker_clients import WorkerClients
 from tremula.events.event import Event
 from tremula.net.dialer import TcpDialer
 from tremula.runtime.api.context import HookContext, JobChannel, Log

@@ -21,9 +21,9 @@ from cluster.cli.framework.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.framework.session import Cli, Reason, Wide
 from cluster.cli.framework.start_position import ResumeAt, parse_start
 from cluster.cli.hooks.pauses import note_pause
+from cluster.features.webhooks.changes import TABLES
 from hooks.configuration.stored_webhook_settings import content_keys
 from tremula.client import TrioClient
-from tremula.client.api.admin.webhook_changes import TABLES
 from tremula.errors import TremulaError
 from tremula.values.encoding import NotText, decode_secret
 from tremula.values.timestamps import quote_with_cause

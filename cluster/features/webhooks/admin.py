@@ -24,6 +24,7 @@ from cluster.core.machine.access.grants import Need, first_missing
 from cluster.features.handlers.requests import require_hook_service
 from cluster.features.webhooks import owner_settings
 from cluster.features.webhooks import queries as webhook_queries
+from cluster.features.webhooks.changes import merge_tables
 from hooks.conditions import condition
 from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
 from hooks.configuration.keys import KEYS
@@ -44,7 +45,6 @@ from hooks.webhooks.stored_handlers import build_handler
 from pubsub import history
 from pubsub.consumer_groups import dead_letters
 from pubsub.group_state.group_tables import load_group
-from tremula.client.api.admin.webhook_changes import merge_tables
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
 from tremula.events.topics import validate_owner
 from tremula.runtime.api.delivery import Delivery

@@ -182,14 +182,14 @@ function ownGrants() {
   ];
 }
 
-/** Return the URL's screen and parameters. Bookmarks of release 0.6 are translated. */
+/** Return the URL's screen and parameters. A queue without a job selects its list. */
 function parseLocation() {
   const [name, query] = location.hash.replace(/^#\/?/, "").split("?");
   const parameters = new URLSearchParams(query);
   if (name === "jobs" && parameters.has("queue") && !parameters.has("job"))
     parameters.set("in", parameters.get("queue"));
   if (!parameters.has("job")) parameters.delete("queue");
-  return [name === "search" ? "jobs" : name, parameters];
+  return [name, parameters];
 }
 
 function route() {

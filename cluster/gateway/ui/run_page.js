@@ -48,8 +48,6 @@ export class RunPage {
     this.#view = view;
     this.#draw = draw;
     this.#onChange = onChange;
-    const linked = view.parameters.get("children"); // in the links of release 0.8
-    if (linked) this.#isOpen.set(Number(linked), true);
   }
 
   /** Stop following the run. */

@@ -58,7 +58,7 @@ def with_veto_override(reason: str, name: str, args: Sequence[Any]) -> tuple[str
     return "veto.override", [reason, name, list(args)]
 
 
-class JobForms(Protocol):
+class WorkerSupport(Protocol):
     """What `work` needs from the layers above: even a trio client runs blocking functions."""
 
     def WorkerClients(
@@ -85,7 +85,7 @@ class Requesting(ABC):
     settings: ConnectionSettings | None = None  # of a client with `open_another`
     open_another: Callable[[], AbstractAsyncContextManager[Requesting]] | None = None
     """Opens a client with the same settings, in any thread. None on a simulated network."""
-    _load_job_forms: ClassVar[staticmethod[[], JobForms]]  # set by tremula/client/__init__.py
+    _load_worker_support: ClassVar[staticmethod[[], WorkerSupport]]  # set by tremula.client
 
     async def _request_all(self, name: str, arguments: list[list[Any]]) -> list[Any]:
         """Send one read of keys per list of arguments, concurrently. Keep their order."""

@@ -1,15 +1,12 @@
 """The types that a store and its collections have in an async function."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any, Protocol, SupportsIndex, overload
+from typing import Any, Protocol, SupportsIndex, overload
 
-if TYPE_CHECKING:
-    from tremula.records.indexes import Codec, Index, Record
-    from tremula.records.tuples import Key, Subspace
-    from tremula.values.units import Duration
+from tremula.records.indexes import Codec, Index, Record
+from tremula.records.tuples import Key, Subspace
+from tremula.values.units import Duration
 
 
 class AsyncStore(Protocol):

@@ -31,7 +31,7 @@ def test_bulk_actions_change_exactly_the_matches(guarded: DashboardWithTokens) -
     dead_jobs(guarded, "mail", ["ann"] * 55 + ["bob"] * 5)
     for queue in ("mail-2", "readable", "secret"):
         dead_jobs(guarded, queue, ["ann"])
-    dashboard.open_screen("search", "Sign in")
+    dashboard.open_screen("jobs", "Sign in")
     dashboard.sign_in(guarded.token("op", grants=["jobs.manage:mail*", "jobs.read:readable"]))
     page.wait_for("62 jobs, newest first")
     page.wait(f"{first_cells('Queues')} === 'readable'")

@@ -109,7 +109,7 @@ def labels(page: Page) -> list[str]:
 
 
 def test_a_long_wait_leaves_room_for_the_steps(live: LiveGateway, browser: Page) -> None:
-    """The axis says that it is shortened. A link of release 0.8 leads to the page."""
+    """The axis says that it is shortened. The link of its job leads to the page."""
     handle = waiting_order(live)
     browser.call("Page.addScriptToEvaluateOnNewDocument", source=THREE_DAYS_LATER)
     Dashboard(browser, live.api.port).open_screen(f"jobs?queue=orders&job={handle.id}", "⋯ 3 d")

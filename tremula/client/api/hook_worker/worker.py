@@ -129,7 +129,7 @@ class ProgramHookWorker:
     def _run_thread(self, loops: HookLoops) -> None:
         set_startup_variables()  # each attempt gets a copy of this context
         try:
-            trio.run(self._serve, loops, clock=self._client._load_job_forms().real_clock())
+            trio.run(self._serve, loops, clock=self._client._load_worker_support().real_clock())
         except BaseException as error:
             if self._started.done():
                 log.exception("the hook worker has failed")
@@ -138,7 +138,7 @@ class ProgramHookWorker:
         self._ended.set_result(None)
 
     async def _serve(self, loops: HookLoops) -> None:
-        forms = self._client._load_job_forms()
+        forms = self._client._load_worker_support()
         declarations = {name: hook[0].declaration for name, hook in self._hooks.items()}
         plans = {name: _plan_of(name, hook, loops) for name, hook in self._hooks.items()}
         async with AsyncExitStack() as stack:

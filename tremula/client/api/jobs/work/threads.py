@@ -82,7 +82,7 @@ class ThreadExecutor:
             self._routes = self._route_all(functions)
         except (TypeError, ValueError) as error:
             raise Malformed(f"work: {error}") from None
-        self._clients = client._load_job_forms().WorkerClients(client.settings, lambda: client)
+        self._clients = client._load_worker_support().WorkerClients(client.settings, lambda: client)
         self._asyncio = asyncio_access
         self._scopes: dict[ClaimedAttempt, trio.CancelScope] = {}
         self._idle: list[JobThread] = []

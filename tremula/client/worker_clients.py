@@ -1,4 +1,4 @@
-"""The `job.client` that a worker's function needs. Implements `JobForms`.
+"""The `job.client` that a worker's function needs. Implements `WorkerSupport`.
 
 A worker runs on trio, but its functions may be sync or use asyncio. `WorkerClients` gives each the
 matching kind of client.
