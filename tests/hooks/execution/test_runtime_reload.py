@@ -22,7 +22,7 @@ LIMITS = HookLimits(
 )
 MODULE = """
 from tremula import hook
-from hooks import effects
+from tremula import effects
 
 @hook("orders.*", start="earliest", {more})
 def note(context):
