@@ -50,7 +50,6 @@ class FakeNode:
         self.on_flush: list[Callable[[], None]] = []
         self.tail = Tail()
         self.held = False  # Simulates a lost quorum: no responses while set.
-        self.is_joining = False
         self.calls: list[tuple[Any, ...]] = []  # administrative requests
         self.reported: list[
             tuple[str, str, str | None]
@@ -111,10 +110,6 @@ class FakeNode:
 
     def start_requests(self, is_alone: bool) -> None:
         """Do nothing, because tests control when work is done."""
-
-    def has_caught_up(self) -> bool:
-        """See `ServedNode`."""
-        return not self.is_joining
 
     def readiness_problem(self) -> str | None:
         """See `ServedNode`."""

@@ -98,7 +98,7 @@ def test_the_client_builds_from_its_sdist(tmp_path: Path) -> None:
 
 @pytest.mark.costly
 def test_pip_upgrades_the_last_release(tmp_path: Path) -> None:
-    """Old import paths and the pytest plugin then work, and our own workloads can be added."""
+    """The modules and the pytest plugin then work, and our own workloads can be added."""
     previous_release(release := tmp_path / "release")
     rest = ["pyproject.toml", "README.md", "LICENSE", "simulation", "docs"]
     archive = subprocess.check_output(["git", "archive", COMMITS[ENTRY_VERSION], *rest], cwd=ROOT)
@@ -109,7 +109,7 @@ def test_pip_upgrades_the_last_release(tmp_path: Path) -> None:
 
     command = environment.python.with_name("cluster")
     assert VERSION in subprocess.check_output([command, "--version"], text=True)
-    imports = "import cluster.client.blocking, hooks.effects; from tremula.testing import Cluster"
+    imports = "from tremula.testing import Cluster"
     assert run(environment, "-c", imports + IMPORT_ALL).stderr == ""
 
     assert "pip install ./simulation" in run(environment, "-m", "simulation").stderr

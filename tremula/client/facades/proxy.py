@@ -39,25 +39,25 @@ class PortalCalls(Protocol):
         """Run an async function in the client's thread."""
 
 
-class Proxy[S_co]:
+class Proxy[S]:
     """A proxy for an object of the client."""
 
-    def _direct(self, driver: type[CallerDriver]) -> S_co | None:
+    def _direct(self, driver: type[CallerDriver]) -> S | None:
         """Return the object on this driver, or None if the call must go through the portal."""
         return None
 
-    def _peek(self) -> S_co:
+    def _peek(self) -> S:
         """Return the object to read an attribute, without starting the portal."""
         target = self._direct(BlockingDriver)
         return self._resolve()[1] if target is None else target
 
-    def _resolve(self) -> tuple[PortalCalls, S_co]:
+    def _resolve(self) -> tuple[PortalCalls, S]:
         """Return the portal, and the object in its thread."""
         raise NotImplementedError
 
     def _begin[**P, T](
         self,
-        method: Callable[Concatenate[S_co, P], Awaitable[T]],
+        method: Callable[Concatenate[S, P], Awaitable[T]],
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> Future[T]:

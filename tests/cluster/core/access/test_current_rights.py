@@ -156,19 +156,3 @@ async def test_a_stream_gets_no_event_from_after_the_revocation() -> None:
         port.node.release()
         while (response := await client.receive()) is not None:
             assert response[1] == BOOKMARK
-
-
-@pytest.mark.parametrize(
-    ("name", "args"), [("put", ["k", b"v"]), ("series", ["put", msgpack.packb([["k", b"v"]])])]
-)
-async def test_a_new_member_forwards_no_write_by_its_empty_state(
-    name: str, args: list[Any]
-) -> None:
-    """It admits a client without a token, because it has not applied the first token yet."""
-    async with served() as port:
-        port.node.is_joining = True
-        client = await port.open()
-        create(port, "admin")
-        response = await catch_up_with(port, client, name, args, [1, 1, 5_000])
-        assert (response[1], response[2][1]) == (ERROR, "unauthorized")
-        assert port.node.operations == 1

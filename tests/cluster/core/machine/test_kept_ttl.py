@@ -38,9 +38,3 @@ def test_a_kept_lease_keeps_its_limit() -> None:
     batch = [put("other", 1), put("k0", bytes(MIB), keep_ttl=True)]
     assert driver.do("batch", items(batch)).code == "limit_exceeded"
     assert driver.machine.get("other") is None
-
-
-def test_an_outbox_still_writes_to_an_older_cluster() -> None:
-    """That rejects the newer arguments, even if they are null."""
-    batch = [rows.decode(rows.encode(each)) for each in (put("k", 1), increment("k"))]
-    assert Driver(version=13).do("batch", batch)[1] == 2

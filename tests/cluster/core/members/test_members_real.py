@@ -29,6 +29,9 @@ async def test_a_node_joins_and_another_leaves_under_load(tmp_path: Path) -> Non
         async with open_load(client) as load:
             joining = cluster.add("d", joins=True)
             await joining.start()
+            async with cluster.client("d") as waiting:
+                with first_refusal("get"), pytest.raises(NoLeader):
+                    await waiting.get("k", level="local")  # its empty state has no tokens
             await add_learner(cluster, client, "d")
             assert (await roles(client))["d"] == "learner"
             await promote(client, "d")

@@ -25,7 +25,7 @@ async def test_a_shared_connection_has_no_rights() -> None:
     async with cluster_of(1, ServerLimits(ticket_streams_max=1)) as cluster:
         token = await token_with(cluster, "topics.read:>")
         ticket = (await ticket_of(cluster, Credentials(None, token), LATER_MS)).token
-        options = replace(QUICK, token=ticket, shares_tickets=True, timeout_ms=1_000)
+        options = replace(QUICK, token=ticket, shares_tickets=True, timeout="1s")
         async with open_trio_client(cluster.endpoints, options=options) as client:
             await client.request("ticket.check", [ticket])
             for name, args in (

@@ -12,6 +12,7 @@ from cluster.gateway.protocol.bodies import JSON
 from cluster.gateway.requests.route_call import PREFIX
 from cluster.gateway.routes.table import ROUTES
 from cluster.gateway.schemas.jobs import JobContent, JobSubmission, QueueDefinition
+from hooks.configuration.spellings import without_unit
 from tests.cluster.gateway.examples import HANDLER, METHODS, ExampleRunner
 from tests.cluster.gateway.live import live_gateway
 from tests.strict_schema import StrictSchemas
@@ -48,5 +49,5 @@ def test_http_has_all_job_and_queue_options_of_the_python_client() -> None:
     """Both are converted by the same functions."""
     job = JobSubmission.__annotations__.keys() - JobContent.__annotations__.keys()
     job -= {"rate_jobs", "rate_ms"}  # the form of `rate` in effects
-    assert job == JobOptions.__annotations__.keys()
-    assert QueueDefinition.__annotations__.keys() == QueueOptions.__annotations__.keys()
+    for http, python in (job, JobOptions), (QueueDefinition.__annotations__, QueueOptions):
+        assert set(map(without_unit, http)) == python.__annotations__.keys()

@@ -1,6 +1,7 @@
 """Ranges in a store, and their validation by the state machine."""
 
 import inspect
+from annotationlib import Format
 from typing import Any
 
 import pytest
@@ -127,7 +128,10 @@ def test_the_async_types_have_the_same_methods() -> None:
         names = {name for name in vars(real) if name[0] != "_"}
         assert names == {name for name in vars(declared) if name[0] != "_"}
         for name in names - {"records", "get", "get_many", "range"}:  # a property, and overloads
-            first, second = (inspect.signature(vars(each)[name]) for each in (real, declared))
+            first, second = (
+                inspect.signature(vars(each)[name], annotation_format=Format.STRING)
+                for each in (real, declared)
+            )
             assert first.parameters == second.parameters
 
 

@@ -125,7 +125,7 @@ class TrioJobHandle[Result = Any]:
             from tremula.values import typed_json
 
             result = raises_malformed(typed_json.decode_result)(result, self.result_type)
-        return cast(Result, result)
+        return cast("Result", result)
 
     async def signal(self, name: str, value: object = None, **wait: Unpack[TimeoutOptions]) -> None:
         """Send a signal to a workflow's run. Raises Rejected("run_ended") if it is too late."""
