@@ -73,9 +73,6 @@ class ServedNode(Protocol):
         """Call `done(None)` once the applied state includes all that was committed before this
         call."""
 
-    def has_caught_up(self) -> bool:
-        """Check whether a read barrier has passed since the node started or was cut off."""
-
     def readiness_problem(self) -> str | None:
         """Return why this node cannot serve now, or None if it can."""
 

@@ -78,7 +78,7 @@ def test_a_delayed_redelivery_waits_for_no_poll() -> None:
                 delivery = await anext(deliveries)
                 for pause_s in PAUSES_S:
                     due = cluster.now + pause_s
-                    await delivery.nack(round(pause_s * 1000))
+                    await delivery.nack(f"{round(pause_s * 1000)}ms")
                     delivery = await anext(deliveries)
                     assert cluster.now == pytest.approx(due, abs=POLL_INTERVAL_MIN_S)
 
