@@ -2,7 +2,6 @@
 
 import pytest
 from hypothesis import HealthCheck, settings
-from hypothesis.internal.conjecture import providers
 
 # The duration of an example depends on the machine's load, so it must not fail a test.
 settings.register_profile(
@@ -19,15 +18,7 @@ settings.register_profile("full", max_examples=1_000, derandomize=False)
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Make seeded examples independent of the other tests in the run.
-
-    Hypothesis also draws from the literals of all project modules that have been imported so far,
-    and has no setting for that.
-    """
-    if settings().derandomize:
-        patch = pytest.MonkeyPatch()
-        patch.setattr(providers, "is_local_module_file", lambda path: False)
-        session.config.add_cleanup(patch.undo)
+    """Let `--hypothesis-seed` choose the examples."""
     if session.config.getoption("hypothesis_seed", None) is not None:
         settings.register_profile("given-seed", derandomize=False)  # or the seed would be ignored
         settings.load_profile("given-seed")

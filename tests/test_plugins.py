@@ -20,7 +20,6 @@ def test_one(): pass
 """
 PROPERTY = """
 from hypothesis import given, strategies
-import literals
 @given(strategies.integers())
 def test_property(number): print(f"drew {number}")
 """
@@ -88,10 +87,10 @@ def test_a_seed_decides_the_shuffled_order(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("profile", "repeats"), [("tremula", True), ("full", False)])
 def test_only_the_full_profile_explores(tmp_path: Path, profile: str, repeats: bool) -> None:
-    """Seeded examples do not even depend on the literals of the imported modules."""
+    """Seeded examples do not depend on the literals of modules that other tests have imported."""
     (tmp_path / "test_property.py").write_text(PROPERTY)
     (tmp_path / "conftest.py").write_text(
-        f"import hypothesis; hypothesis.settings.load_profile({profile!r})"
+        f"import hypothesis, literals; hypothesis.settings.load_profile({profile!r})"
     )
     runs = []
     for literals in ("", "SIZES = 12345, 67890" if repeats else ""):

@@ -40,6 +40,7 @@ class Member:
         self.machine = machine
         self.name = name
         self.work = HandlerWork(handler, LIMITS, 1 << 20)
+        self.work.buffer.waiting_max = 0  # no reading ahead, so that the tight limits apply
         self.progress = HandlerProgress(self.work, LIMITS, now_ms)
         self.running: list[tuple[Sequence[Item], int]] = []  # with the token of their partition
 
