@@ -108,8 +108,8 @@ def _requires_type(field: str) -> bool:
 def test_a_job_has_no_pattern_and_a_hook_serves_no_queue() -> None:
     """The options of both decorators become one kind of table, which would accept either."""
     of_events: Any = {"pattern": "orders.*", "execution_mode": "job"}
-    with pytest.raises(ValueError, match='there is no option "pattern"'):
-        Registry().add(job("mail", **of_events)(lambda context: None))
+    with pytest.raises(TypeError, match='there is no option "execution_mode"'):
+        job("mail", **of_events)  # also in a program that only submits
     with pytest.raises(ValueError, match='queue requires execution_mode="job"'):
         Registry().add(hook(queue="mail")(lambda context: None))
 

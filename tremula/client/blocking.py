@@ -361,7 +361,7 @@ class BlockingClient(
     ) -> None:
         """Run functions for the jobs of a queue; see `TrioClient.work`.
 
-        Async functions run under asyncio or trio, whichever their code uses, and others in threads.
+        Async functions run on the event loop that they declare, and others in threads.
         """
         from tremula.client.api.jobs.stop_signals import SIGNAL_POLL_S
         from tremula.client.api.jobs.work import worker as job_worker

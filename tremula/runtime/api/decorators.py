@@ -23,6 +23,7 @@ from typing import (
 
 from tremula.effects import Effects, WithEffects
 from tremula.events.key_changes import KEY_CHANGED
+from tremula.events.topics import did_you_mean
 from tremula.jobs.arguments import Arguments
 from tremula.jobs.definition import JobDefinition, parse_former_address
 from tremula.jobs.functions import DEFINITION, JobFunction
@@ -179,6 +180,9 @@ def job(
     """
     if callable(queue):
         raise TypeError('@job needs a queue: @job("mail")')
+    if unknown := options.keys() - JobSettings.__annotations__.keys():
+        hint = did_you_mean(min(unknown), [*JobSettings.__annotations__, "retry_on"])
+        raise TypeError(f'there is no option "{min(unknown)}"{hint}')
     retried = None if retry_on is None else exception_classes(retry_on)
     isolation = options.pop("isolation", None)
     injected = options.pop("injected", None)

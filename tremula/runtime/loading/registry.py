@@ -28,7 +28,7 @@ from tremula.runtime.api.marks import MARK, Mark, function_name
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.payloads import missing_context, validate_hook
 from tremula.runtime.loading.declarations import declares_job, marked
-from tremula.runtime.loading.routes import policy_of, unknown_option
+from tremula.runtime.loading.routes import policy_of
 from tremula.runtime.processes.frames import pack
 
 Function = Callable[..., object] | Callable[..., Awaitable[object]]
@@ -74,10 +74,8 @@ def _check(function: Function, where: str, options: Mapping[str, object]) -> Non
 
 def _check_queue(function: Function, where: str, mark: Mark) -> None:
     """Keep `@job` and `@hook` apart, because the options of both become one kind of table."""
-    if declares_job(function):
-        if problem := unknown_option(function):
-            raise ValueError(f"{where}: {problem}")
-    elif "queue" in mark.options and mark.options.get("execution_mode") != "job":
+    is_hook = not declares_job(function)
+    if is_hook and "queue" in mark.options and mark.options.get("execution_mode") != "job":
         raise ValueError(f'{where}: queue requires execution_mode="job"')
 
 

@@ -3,10 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
-from tremula.events.topics import did_you_mean
 from tremula.jobs.definition import JobDefinition, Policy, definition_of, is_job
-from tremula.runtime.api.decorators import JobSettings, validate_function
-from tremula.runtime.api.marks import MARK
+from tremula.runtime.api.decorators import validate_function
 from tremula.runtime.loading.declarations import declares_job, unstacked
 
 
@@ -17,18 +15,7 @@ def checked_definition(function: Callable[..., Any]) -> JobDefinition:
         raise TypeError(f"{function!r} has neither @job nor @workflow")
     if problem := validate_function(function):
         raise TypeError(f"{definition.name} {problem}")
-    if problem := unknown_option(function):
-        raise TypeError(f"{definition.name}: {problem}")
     return definition
-
-
-def unknown_option(function: Callable[..., Any]) -> str | None:
-    """Return a message if the `@job` of a function has an unknown option."""
-    known = [*JobSettings.__annotations__, "queue", "job", "retry_on"]
-    for option in getattr(function, MARK).options:
-        if option not in known:
-            return f'there is no option "{option}"{did_you_mean(option, known)}'
-    return None
 
 
 def stacked_jobs(function: Callable[..., Any]) -> dict[str, Callable[..., Any]]:

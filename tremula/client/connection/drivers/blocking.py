@@ -16,6 +16,7 @@ A signal handler can raise at any line. While a thread waits, that only ends its
 lock it may leave the engine in any state, so the next holder has the engine recover.
 """
 
+import _thread
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -41,7 +42,7 @@ def complete[T](awaitable: Awaitable[T]) -> T:
     raise AssertionError("this method needs an event loop, so it must use the portal")
 
 
-def release_if_held(lock: threading.RLock | threading.Condition) -> None:
+def release_if_held(lock: _thread.RLock | threading.Condition) -> None:
     """Release a lock after an exception, if this thread has it.
 
     `with` is not enough: Python 3.14 may run a signal handler between `__enter__` and the block.

@@ -42,7 +42,7 @@ from tremula.client.api.jobs.work.starters import start_runs, starters_of
 from tremula.client.api.jobs.work.threads import AsyncioAccess, ThreadExecutor
 from tremula.client.api.requesting import Requesting, in_ms
 from tremula.client.connection.call import HAS_WRITTEN
-from tremula.errors import TremulaError, unwrap_single
+from tremula.errors import Malformed, TremulaError, unwrap_single
 from tremula.jobs.definition import JobDispatcher, Policy, with_keep
 from tremula.jobs.states import NO_FUNCTION_NOTE, RESTART_NOTE, STUCK_NOTE
 from tremula.runtime import project
@@ -335,6 +335,8 @@ async def work(
     asyncio_access: AsyncioAccess | None = None,
 ) -> None:
     """Implement `client.work`: run a queue's jobs in this process until `stop` is set."""
+    if unknown := how.keys() - Working.__annotations__.keys():
+        raise Malformed(f'work: there is no option "{min(unknown)}"')
     policies = is_async = None
     if isinstance(functions, JobDispatcher):
         policies = functions.policies
