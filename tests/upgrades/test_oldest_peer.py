@@ -11,7 +11,9 @@ import trio
 from cluster.core.raft.entry_format import SERVED_MIN
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
-from tests.upgrades.releases import restart
+from tests.harness.waiting import until
+from tests.upgrades import refunding_flows
+from tests.upgrades.releases import restart, worker
 from tremula.errors import TremulaError, Unreachable
 
 pytestmark = pytest.mark.slow
@@ -67,6 +69,10 @@ async def test_a_node_waits_until_the_upgrade_to_0_9_is_confirmed(tmp_path: Path
     async with RealCluster(tmp_path, environment=held) as cluster, cluster.client("b") as client:
         await client.put("before", b"1")
         await cluster.stop("a")
+        cluster.nodes["a"].environment = HOLD
+        await cluster.nodes["a"].start()
+        assert await cluster.nodes["a"].wait_for_exit() != 0  # or the others would count on it
+        assert "this node holds entry version 15" in cluster.nodes["a"].log()
         cluster.nodes["a"].environment = {}
         await cluster.nodes["a"].start()
         await cluster.until_logged("a", "held back by b, c: run `cluster upgrade confirm`")
@@ -79,6 +85,20 @@ async def test_a_node_waits_until_the_upgrade_to_0_9_is_confirmed(tmp_path: Path
         await cluster.ready("a")
         await restart(cluster, "a", HOLD)  # a hold that was left in the file has no effect
         await cluster.until_converged()
+
+
+async def test_a_run_starts_no_step_while_an_old_format_is_held(tmp_path: Path) -> None:
+    """The cluster would refuse to record the step, after its effect."""
+    held = previous_release(tmp_path / "release", SERVED_MIN) | HOLD
+    calls, log = tmp_path / "calls", tmp_path / "worker.log"
+    async with RealCluster(tmp_path, "a", environment=held) as cluster, cluster.client() as client:
+        run = await client.start_workflow(refunding_flows.order, str(calls))
+        async with worker(cluster, refunding_flows, {}):
+            await until(lambda: "run `cluster upgrade confirm`" in log.read_text())
+            assert not calls.exists()
+            await client.request("upgrade.confirm")
+            await until(calls.exists)
+        assert (await run.info())["state"] != "dead"
 
 
 async def test_a_founder_does_not_serve_a_cluster_that_others_have_formed_with_a_hold(

@@ -41,6 +41,7 @@ class Begun(NamedTuple):
     origin: int | None = None  # the revision of the event that started the run
     has_timers: bool = True  # unused
     has_all_steps: bool = False
+    is_current: bool = False  # the cluster has entry version 16, and accepts what we record
 
 
 class Journal:

@@ -54,6 +54,8 @@ async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) 
     try:
         begun = job.begun or await attempt.send("workflow.begin")
         journal = Journal(attempt, begun)
+        if not journal.begun.is_current:  # a step would run, and its record be refused
+            raise attempt.postpone("the cluster holds an old format: run `cluster upgrade confirm`")
         await journal.load()
         if definition.deadline_ms is not None and not journal.has_deadline:
             # Record only the deadline, without receipts, warnings or a status.

@@ -5,7 +5,7 @@ does nothing else: it runs no hook or timer, and serves no data. That is so afte
 upgraded together, and on a new member, which replays the log from its start.
 
 A term's first entry does not raise the version, so a node that has caught up proposes one that
-does. If a member holds an older version, the node waits for the operator instead.
+does. If another member holds an older version, the node waits for the operator instead.
 """
 
 from typing import Final
@@ -33,6 +33,7 @@ async def reach_served_version(
     core = replica.core
     assert core is not None, "the state is open"
     if replica.machine.entry_version < SERVED_MIN:
+        _refuse_own_hold(core)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_raise_version, replica, core, client)
             nursery.start_soon(_report_waiting, core, log)
@@ -83,6 +84,16 @@ async def _report_waiting(core: Core, log: NodeLog) -> None:
         if problem not in (None, reported) and core.role != "outsider":
             log.warning("this node does not serve yet", reason=problem)
             reported = problem
+
+
+def _refuse_own_hold(core: Core) -> None:
+    """If all members waited for their holds, a rolling upgrade would end with no node to serve."""
+    if (held := core.versions.own.held) and held < SERVED_MIN:
+        raise DataDirError(
+            f"this node holds entry version {held}, and this release needs {SERVED_MIN}: start "
+            f"release {OLDEST_PEER} again and run `cluster upgrade confirm`, or remove "
+            "cluster.hold_entry_version"
+        )
 
 
 def _stop_if_older(replica: Replica) -> None:
