@@ -391,7 +391,7 @@ def test_the_recipes_that_need_a_node(tmp_path: Path) -> None:
         keys = "emails/"
         handler_id = "in_lower_case"
         transform = true
-        timeout_ms = 2000
+        timeout = "2s"
     """
     with running_node(tmp_path, settings) as endpoint, open_client(endpoint) as client:
         until_sync(lambda: [each["members"] for each in client.hooks.list()].count(1) == 3)

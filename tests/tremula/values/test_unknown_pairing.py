@@ -72,7 +72,7 @@ CHANGES = [
     list,
     lambda members: sorted(members, key=name_of),
     lambda members: sorted(members, key=name_of, reverse=True)[:3],
-    lambda members: [each for each in members if name_of(each) != "a"],
+    lambda members: [each for each in members if name_of(each) != "ann"],
 ]
 
 
@@ -84,7 +84,8 @@ def test_generated_classes_keep_each_field_with_its_record(data: st.DataObject) 
     inner, outer = data.draw(st.tuples(st.sampled_from(KINDS), st.sampled_from(KINDS)))
     options, config = data.draw(st.sampled_from(ALIASES if inner in KINDS[2:] else ALIASES[:1]))
     rearrange = rearranging(data.draw(st.sampled_from(CHANGES)))
-    names = data.draw(st.lists(st.sampled_from("abcd"), max_size=5, unique=inner == "slots"))
+    people = st.sampled_from(["ann", "bob", "cy", "dee"])  # a, b, c would be labels that count up
+    names = data.draw(st.lists(people, max_size=5, unique=inner == "slots"))
     spellings = st.sampled_from(["user_name", "userName"] if options or config else ["user_name"])
     members: Any = [
         {data.draw(spellings): name, "role": {"level": 1, "tag": tag}, "tag": tag}
