@@ -189,7 +189,8 @@ async def aliased(run: Run, file: str) -> int:
 
 async def main(endpoint: str) -> None:
     async with tremula.open_asyncio_client(endpoint) as client:
-        await client.work(QUEUE, list(FLOWS.values()), concurrency=8)
+        is_old = tremula.__version__.startswith("0.4.")  # it takes no list
+        await client.work(QUEUE, FLOWS if is_old else list(FLOWS.values()), concurrency=8)
 
 
 if __name__ == "__main__":

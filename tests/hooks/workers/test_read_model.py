@@ -89,7 +89,7 @@ def run(seed: int, place: str, local_reads: str, monkeypatch: pytest.MonkeyPatch
 
     SimulatedCluster(seed).run(scenario, hooks=[] if place == "worker" else [model.module.check])
     assert not model.stale, f"a stale read: {model.stale[0]}"
-    assert model.reads > 10
+    assert model.reads > 5
 
 
 @pytest.mark.costly

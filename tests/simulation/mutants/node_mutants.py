@@ -13,6 +13,7 @@ import pytest
 import cluster.core.machine.machine
 import cluster.core.machine.sessions
 import cluster.core.node.node
+import cluster.core.node.raft_core
 import cluster.core.storage.storage
 import hooks.execution.runtime
 import pubsub.consumer_groups.checkpoint
@@ -54,7 +55,7 @@ def core(mutant: type[Core]) -> Plant:
     """Run whole nodes with a Raft core that lacks one of its rules."""
 
     def plant(patch: pytest.MonkeyPatch) -> None:
-        patch.setattr(cluster.core.node.node, "Core", mutant)
+        patch.setattr(cluster.core.node.raft_core, "Core", mutant)
 
     plant.__name__ = mutant.__name__
     plant.__doc__ = mutant.__doc__

@@ -31,6 +31,7 @@ from simulation.node.workloads.webhooks.webhook_model import (
 from simulation.node.workloads.webhooks.webhook_receiver import ReceivedRequest, Receiver
 from simulation.violation import Violation
 from tremula.events.event import DisabledData, Event, FailedData, ReplayData
+from tremula.values.units import parse_duration
 
 ROUNDING_S: Final = 0.003
 """Nodes count in whole milliseconds."""
@@ -164,14 +165,14 @@ def _is_final(webhook: Webhook, request: ReceivedRequest) -> bool:
 
 def _ends_attempts(webhook: Webhook, request: ReceivedRequest) -> bool:
     """Return whether a failure of this request ends the attempts at its event."""
-    is_last = request.context.attempt > len(webhook.settings["retry_pauses"])
+    is_last = request.context.attempt > len(webhook.settings["backoff"])
     is_alone = len(request.positions) == 1
     return webhook.on_failure != "block" and is_alone and (is_last or _is_final(webhook, request))
 
 
 def _check_retries(webhook: Webhook, attempts: list[ReceivedRequest]) -> None:
     """Check which responses are retried, and how soon, while a partition keeps its owner."""
-    backoffs_s = [int(text.removesuffix("ms")) / 1000 for text in webhook.settings["retry_pauses"]]
+    backoffs_s = [parse_duration(text) / 1000 for text in webhook.settings["backoff"]]
     wanted = webhook.expected_events()
     previous: dict[tuple[int, int], ReceivedRequest] = {}  # by fencing token and position
     for request in attempts:
@@ -233,7 +234,7 @@ def _may_end_pause(webhook: Webhook, before: ReceivedRequest, request: ReceivedR
 
 
 def _breaker_open_s(webhook: Webhook) -> float:
-    return int(webhook.settings["breaker_open_ms"]) / 1000
+    return parse_duration(webhook.settings["breaker_open"]) / 1000
 
 
 def _check_final_failures(webhook: Webhook, attempts: list[ReceivedRequest]) -> None:
@@ -280,9 +281,7 @@ def check_disabling(receiver: Receiver, receivers: Iterable[Receiver]) -> None:
     )
     if sum("webhook-delivery" in reason for reason in reasons) > requested:
         raise Violation(f"{webhook.name} was disabled by a response that did not request it")
-    if "disable_after_ms" not in webhook.settings and any(
-        FAILED_FOR_LONG in each for each in reasons
-    ):
+    if "disable_after" not in webhook.settings and any(FAILED_FOR_LONG in each for each in reasons):
         raise Violation(f"{webhook.name} was disabled before it had failed for five days")
 
 
@@ -307,7 +306,7 @@ def check_breaker(receiver: Receiver, healthy_since_s: float) -> None:
 
 def check_long_failure(webhook: Webhook, entries: Mapping[int, CommittedEntry]) -> None:
     """Check the warning: after four fifths of `disable_after`, and a fifth before disabling."""
-    limit_ms = webhook.settings["disable_after_ms"]
+    limit_ms = parse_duration(webhook.settings["disable_after"])
     counted_from, warning = webhook.status_events[0], None
 
     def elapsed_ms(first: Event, last: Event) -> float:

@@ -65,9 +65,9 @@ FORMS: Final[tuple[dict[str, Any], ...]] = (
 )
 RETRIES: Final = {
     # Not sorted, so that an off-by-one index makes some pause too short.
-    "retry_pauses": ["40ms", "200ms", "90ms"],
+    "backoff": ["40ms", "200ms", "90ms"],
     "timeout": "500ms",
-    "breaker_open_ms": 500,
+    "breaker_open": "500ms",
 }
 DAY_MS: Final = 86_400_000
 PAUSED: Final = "paused by its owner"

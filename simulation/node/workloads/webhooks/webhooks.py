@@ -61,10 +61,10 @@ IN_FILE: Final = {
     "pattern": ALERT,
     "order_by": "handler",
     "on_failure": "block",
-    "retry_pauses": ["30ms"],
+    "backoff": ["30ms"],
     "breaker_failures": 3,
-    "breaker_open_ms": 150,
-    "disable_after_ms": int(DISABLE_AFTER_S * 1000),
+    "breaker_open": "150ms",
+    "disable_after": f"{int(DISABLE_AFTER_S * 1000)}ms",
 }
 TABLE: Final = """
 [[hooks.handlers]]

@@ -41,7 +41,7 @@ def test_hooks_continue(nodes: int) -> None:
 
 def test_a_lease_that_stays_short_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """It ends before the next keepalive has its response."""
-    edit("leases_stay_short", HookPort.needs_long_leases, "can_extend and", "0 and")(monkeypatch)
+    edit("leases_stay_short", HookPort.needs_long_leases, "return", "return 0 and")(monkeypatch)
     with pytest.raises(AssertionError, match="60"):
         SimulatedCluster(0).run(ship_slowly, hooks=[sys.modules[__name__]], nodes=1)
 

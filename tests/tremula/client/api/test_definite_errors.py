@@ -62,9 +62,7 @@ REVIEWED = {
     "it runs in the background": (
         "groups/partitioned:run",
         "jobs/heartbeats:run",
-        "jobs/large_results:fit",
         "jobs/member:renew_through",
-        "jobs/unreadable:give_back",
     ),
 }
 """The functions that continue after a write but need no `partly_applied_if`, by reason."""
