@@ -72,6 +72,7 @@ def test_only_marked_tests_can_be_sliced(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_seed_decides_the_shuffled_order(tmp_path: Path) -> None:
     """All workers of a run must collect the same order, although they hash strings differently."""
     (tmp_path / "test_cases.py").write_text(CASES)
@@ -85,6 +86,7 @@ def test_a_seed_decides_the_shuffled_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize(("profile", "repeats"), [("tremula", True), ("full", False)])
 def test_only_the_full_profile_explores(tmp_path: Path, profile: str, repeats: bool) -> None:
     """Seeded examples do not depend on the literals of modules that other tests have imported."""

@@ -443,6 +443,7 @@ def test_defining_and_submitting_imports_no_trio() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_mypy_checks_arguments_and_results(tmp_path: Path) -> None:
     """With --strict, an ignore comment on a line without that error is an error itself."""
     examples = tmp_path / "examples.py"

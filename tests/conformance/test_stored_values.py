@@ -88,7 +88,6 @@ def check_postponement(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 @pytest.mark.parametrize("place", ["node", "supervised", "threads"])
 def test_a_put_loses_no_expiry_and_no_field(place: str, tmp_path: Path) -> None:
     """Postponed work uses no attempt, cleans up nothing, and continues by itself."""

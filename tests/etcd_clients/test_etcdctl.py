@@ -16,6 +16,7 @@ TXN = 'value("app/a") = "1"\n\nput app/a 2\nput app/c 3\n\nget app/a\n\n'
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_etcdctl(store: Store, tmp_path: Path) -> None:
     """A watch, a lease, a lock and an election that began under one leader survive its loss."""
     etcdctl = Etcdctl(store.urls, tmp_path)
@@ -88,6 +89,7 @@ async def compact(etcdctl: Etcdctl, old: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_etcdctl_maintains_the_cluster(store: Store, tmp_path: Path) -> None:
     """An alarm outlasts its leader, and all members have one hash, also after a defragmentation."""
     etcdctl = Etcdctl(store.urls, tmp_path)

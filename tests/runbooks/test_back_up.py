@@ -6,7 +6,6 @@ from tests.runbooks.site import Site
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 def test_a_cluster_gets_a_backup_and_a_schedule(site: Site) -> None:
     """The scheduled backup is encrypted with the key that the page creates."""
     site.install_command("install", 'shift 2\nexec /usr/bin/install "$@"')  # without the owner

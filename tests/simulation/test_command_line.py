@@ -56,6 +56,7 @@ def test_only_some_of_the_faults_are_played(simulation: Simulation) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_fresh_seeds_for_some_time() -> None:
     """The first seed is printed, so that the sweep can be repeated. Seeds run in subprocesses."""
     swept = subprocess.run(
@@ -69,6 +70,7 @@ def test_fresh_seeds_for_some_time() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_the_printed_command_replays_a_run_of_selected_workloads(simulation: Simulation) -> None:
     """Also if shrinking has left no fault."""
     recipe = RunSpec("node", 1, 1, faults=(), workloads=("ttl",))
@@ -78,6 +80,7 @@ def test_the_printed_command_replays_a_run_of_selected_workloads(simulation: Sim
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_page_and_a_history_are_written(tmp_path: Path, simulation: Simulation) -> None:
     """A page that stands alone, and Jepsen's EDN."""
     page, history = tmp_path / "run.html", tmp_path / "run.edn"

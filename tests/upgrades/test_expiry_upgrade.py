@@ -15,7 +15,6 @@ from tremula import publish
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 async def test_a_put_after_a_read_is_refused_alike(tmp_path: Path) -> None:
     """The node also accepts the puts that the worker has marked."""
     old = previous_release(tmp_path / "release")

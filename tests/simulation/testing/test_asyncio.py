@@ -127,6 +127,7 @@ def test_a_workflow_skips_time_and_survives_crashes(crash_steps: bool, loop: str
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 10))]
 )

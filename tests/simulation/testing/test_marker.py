@@ -45,6 +45,7 @@ def write_test(folder: Path, name: str, decorator: str) -> None:
     (folder / f"test_{name}.py").write_text(text)
 
 
+@pytest.mark.costly
 def test_the_closest_marker_sets_each_argument_and_run_overrides_it(tmp_path: Path) -> None:
     """`nodes=3` wins although it equals the default. No run outlives its test."""
     (tmp_path / "test_it.py").write_text(MARKED)
@@ -59,6 +60,7 @@ def test_the_closest_marker_sets_each_argument_and_run_overrides_it(tmp_path: Pa
     ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("options", "marked", "plain"),
     [
@@ -79,6 +81,7 @@ def test_the_command_line_overrides_the_markers_seeds(
         assert re.findall(rf"test_{name}.py::test_it\[seed(\d+)]", output) == [*map(str, seeds)]
 
 
+@pytest.mark.costly
 def test_wrong_arguments_are_named(tmp_path: Path) -> None:
     """Each has its own file, so that one pytest process reports them all."""
     problems = {

@@ -135,6 +135,7 @@ def test_the_plugin_is_found_under_its_earlier_name(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_other_parameters_stay_in_the_replay_line(tmp_path: Path) -> None:
     """The replay command includes the test's own parameters, and other parameters still pass."""
     (tmp_path / "test_it.py").write_text(
@@ -291,6 +292,7 @@ def test_imported_modules_can_be_reloaded_per_node(
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("name", ["deliver", "call"])
 def test_crash_after_an_external_call_repeats_it(name: str) -> None:
     """A crash just after an external call, sync or async, makes the call happen twice."""
@@ -420,6 +422,7 @@ def test_time_is_virtual_and_bounded() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_the_same_seed_is_the_same_story() -> None:
     """A seed gives the same run every time in one process, and another seed gives another."""
 

@@ -7,6 +7,7 @@ from tests.simulation.testing import scoped_hooks
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(3))
 def test_a_handler_runs_where_its_scope_says(seed: int) -> None:
     """Also when the leader dies: `settle` waits for all of them, on all of their nodes."""

@@ -61,6 +61,7 @@ def test_steps_repeat_but_their_effects_do_not(crash_steps: bool, times: int) ->
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_the_order_flow_passes_its_test_with_crashes() -> None:
     """The option adds a second run of the example's test."""
     folder = ROOT / "examples/order_flow"

@@ -60,6 +60,7 @@ def test_a_marked_test_recovers_only_after_a_fault(marked_nodes: int | None, is_
     assert simulated_s > RECOVERY_S if is_cut or not marked_nodes else simulated_s < 3
 
 
+@pytest.mark.costly
 def test_timers_of_all_kinds_fire_in_order() -> None:
     """Each timer fires at its own time, and skipped time does not count toward `within_s`."""
     fired: list[tuple[str, float]] = []

@@ -55,6 +55,7 @@ async def serving(command: str, cluster: RealCluster) -> AsyncIterator[int]:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("command", "locking"),
     [

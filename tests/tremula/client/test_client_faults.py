@@ -50,7 +50,6 @@ async def until_all_advance(client: TrioClient) -> None:
     await until(have_advanced)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("rounds", [1, pytest.param(5, marks=pytest.mark.full)])
 async def test_counters_are_exact(tmp_path: Path, rounds: int) -> None:
     """No call fails and none counts twice, through cut connections, leader kills and pauses."""

@@ -25,6 +25,7 @@ def test_a_project_with_django_and_xdist(tmp_path: Path) -> None:
     assert "3 passed" in output
 
 
+@pytest.mark.costly
 def test_a_client_does_not_take_its_session_to_the_next_cluster() -> None:
     """There the number belongs to another client, whose results it would get without a write."""
     with LocalCluster():
@@ -102,6 +103,7 @@ def test_workers_stop_before_other_fixtures_end(
     request.addfinalizer(check)
 
 
+@pytest.mark.costly
 def test_a_separate_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It cannot import the application, so a worker runs the modules, and their schedules."""
     (tmp_path / "ticks.py").write_text(

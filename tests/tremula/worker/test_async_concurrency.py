@@ -108,6 +108,7 @@ def check_hundred_runs(gates: Gates, processes_max: int) -> None:
     gates.open("run-sync", runs)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "command", [(*SUPERVISED, MODULE), ("-c", IN_PROGRAM)], ids=["supervised", "in_program"]
 )
@@ -117,6 +118,7 @@ def test_a_hundred_runs_wait_together(gates: Gates, command: tuple[str, ...]) ->
     check_hundred_runs(gates, core_count())
 
 
+@pytest.mark.costly
 def test_a_hundred_runs_wait_together_on_a_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -134,6 +136,7 @@ def test_a_hundred_runs_wait_together_on_a_node(
         gates.open("a", handles)
 
 
+@pytest.mark.costly
 def test_sync_jobs_keep_their_limit_beside_async_ones(gates: Gates) -> None:
     """Their backlog stays in the queue, where a worker without the option finds it. Both drain."""
     first = gates.start(*SUPERVISED, MODULE, "--concurrency=2", TREMULA_ASYNC_CONCURRENCY="50")
@@ -168,6 +171,7 @@ def test_lower_limits_leave_the_slots_to_sync_jobs(gates: Gates) -> None:
     assert gates.open("async", limited + waiting) == [1] * 20
 
 
+@pytest.mark.costly
 def test_a_crash_costs_no_attempt_and_spares_jobs_that_run_once(gates: Gates) -> None:
     """The suspects then run alone, but only as many as there are slots."""
     gates.start(*SUPERVISED, MODULE, "--concurrency=3", TREMULA_ASYNC_CONCURRENCY="100")
@@ -194,6 +198,7 @@ def test_new_jobs_avoid_a_blocked_loop(gates: Gates) -> None:
         gates.begun("idle", count)
 
 
+@pytest.mark.costly
 def test_a_reload_changes_a_function_between_async_and_sync(gates: Gates) -> None:
     """The module sets the option, and jobs of the old code keep running."""
     source = gates.folder / "app.py"
@@ -220,6 +225,7 @@ def test_a_reload_changes_a_function_between_async_and_sync(gates: Gates) -> Non
     gates.open("newest", newest)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("flags", [[], ["--threads"]], ids=["processes", "threads"])
 def test_async_django_tasks_wait_together(gates: Gates, flags: list[str]) -> None:
     """Django's worker otherwise runs one task at a time."""

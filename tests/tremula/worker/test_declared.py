@@ -102,6 +102,7 @@ def check_tempting(client: Client, *, preloads: bool) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("preload", ["", "preload = true"])
 def test_a_node_follows_only_declarations(folder: Path, preload: str) -> None:
     """Neither shared globals nor a call of `asyncio.run` change where a function runs."""
@@ -113,6 +114,7 @@ def test_a_node_follows_only_declarations(folder: Path, preload: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_worker_follows_only_declarations(folder: Path, address: str, client: Client) -> None:
     """It also says how each function runs."""
     with in_worker(address, folder, TEMPTING) as worker:
@@ -147,6 +149,7 @@ def save():
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_only_a_job_without_isolation_shares_globals_with_hooks(folder: Path) -> None:
     """That includes the state inside a library's objects."""
     source = """
@@ -173,6 +176,7 @@ def apart(job): return len(CACHE)
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_isolated_jobs_wait_for_a_process(folder: Path) -> None:
     """They do not share the only one."""
     source = """
@@ -188,6 +192,7 @@ def alone(job):
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_functions_wait_for_a_failed_start_up(folder: Path) -> None:
     """They use no attempt meanwhile, and have a problem until it succeeds."""
     source = """
@@ -214,6 +219,7 @@ def second(job): return job.attempt
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_the_subprocesses_of_a_hook(folder: Path) -> None:
     """They get the cause only through `subprocess_env`."""
     source = """

@@ -75,7 +75,6 @@ def work(user):
 """
 
 
-@pytest.mark.costly
 def test_each_process_has_its_own_connections_and_generator(
     app: Application, web_port: int, postgres_url: str
 ) -> None:
@@ -90,7 +89,6 @@ def test_each_process_has_its_own_connections_and_generator(
     assert len(set(numbers)) == 20
 
 
-@pytest.mark.costly
 def test_a_preload_that_leaves_a_connection_is_refused(app: Application, web_port: int) -> None:
     """The message names the connection. After a reload, the old code stays."""
     app.start("IMPORTER = os.getpid()\ndef work(): return IMPORTER != os.getpid()", preload=True)
@@ -144,7 +142,6 @@ connection.cursor().execute("SELECT 1")
 """
 
 
-@pytest.mark.costly
 def test_a_preload_may_listen_and_log(app: Application, address: str, postgres_url: str) -> None:
     """Our client and Django's connections do not count either. Django's supervisor imports too."""
     (metrics,) = free_port_numbers(1)
@@ -170,7 +167,6 @@ def test_a_preload_may_listen_and_log(app: Application, address: str, postgres_u
 METRICS = "import prometheus_client\nprometheus_client.start_http_server({}, '127.0.0.1')\n"
 
 
-@pytest.mark.costly
 def test_an_import_that_opens_a_port_fails_the_start(app: Application) -> None:
     """It does so even if one process would be enough for now."""
     app.start(METRICS.format(*free_port_numbers(1)))
@@ -212,7 +208,6 @@ def release(version: int) -> dict[str, str]:
     return files
 
 
-@pytest.mark.costly
 def test_a_new_process_runs_the_code_of_its_supervisor(app: Application) -> None:
     """The files are changed, broken and deleted, and their symlink moves. Only a reload counts."""
 
@@ -337,7 +332,6 @@ def work(file):
 """
 
 
-@pytest.mark.costly
 def test_a_job_waits_while_the_import_fails(app: Application) -> None:
     """A database that the import needs may be down. That uses no attempt."""
     (app.folder / "database").touch()

@@ -122,7 +122,6 @@ class Run:
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_narrow_token_reaches_nothing_outside_its_grants(seed: int, tmp_path: Path) -> None:
     """Every row of the request table is sent many times, so a new row is covered."""

@@ -30,7 +30,6 @@ def client_of(
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 async def test_a_certificate_alone_grants_nothing_once_its_role_is_none(tmp_path: Path) -> None:
     """Open connections lose their rights. Tokens, handlers, forwarding and HTTP keep working."""
     (port,) = free_port_numbers(1)

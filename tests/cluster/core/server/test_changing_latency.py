@@ -27,6 +27,7 @@ def slow_links(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("slow_down", [slow_disks, slow_followers, slow_links])
 def test_no_write_is_refused(slow_down: Callable[[Cluster], None]) -> None:
     """The smallest window would hold only one of them."""

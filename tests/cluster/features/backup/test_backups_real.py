@@ -68,7 +68,6 @@ async def stalled_backup(cluster: RealCluster) -> AsyncIterator[trio.Process]:
             await process.stdout.aclose()
 
 
-@pytest.mark.costly
 async def test_a_backup_under_load_is_a_state_that_existed(tmp_path: Path) -> None:
     """Each key has the value of its last write up to the backup's revision, and no later one."""
     writes: dict[int, tuple[str, bytes]] = {}  # by revision

@@ -99,7 +99,6 @@ async def try_to_send_by_hand(client: TrioClient, url: str, revision: int) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path) -> None:
     """The same backup is restored twice with too small a margin, so revisions are used again."""
     far, file = RealCluster(tmp_path / "far", "f"), tmp_path / "backup"
@@ -174,7 +173,6 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 async def test_a_single_node_notices_an_old_copy_of_its_directory(tmp_path: Path) -> None:
     """A plain restart keeps the history. On the copy, a new event gets a new id."""
     with running_receiver() as receiver:

@@ -44,7 +44,6 @@ async def decide(client: TrioClient) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("rule", "total"),
     [

@@ -88,6 +88,7 @@ def test_a_lost_event_would_be_noticed(endpoint: str, client: Client, mistake: s
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_stalled_reader_lags_and_uses_little_memory(endpoint: str, client: Client) -> None:
     """A stalled reader gets everything later.
 

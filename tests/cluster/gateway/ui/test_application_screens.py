@@ -230,6 +230,7 @@ def test_the_map_leads_to_a_hook_and_to_the_story_of_a_key(shop: Dashboard) -> N
     check_grants(shop)
 
 
+@pytest.mark.costly
 def test_a_map_of_50_hooks_is_readable(dashboard: Dashboard) -> None:
     """With cycles, shared prefixes and long names, no boxes overlap and each holds its text."""
     page = dashboard.page

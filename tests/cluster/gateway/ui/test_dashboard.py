@@ -177,6 +177,7 @@ SCREENS: tuple[Callable[[Dashboard], None], ...] = (
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_the_reference_works_offline(browser: Page) -> None:
     """The reference works without a cluster, at any width, in both themes, and accessibly."""
     (port,) = free_port_numbers(1)
@@ -238,6 +239,7 @@ async def test_every_screen_works_and_survives_a_leader_failure(
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_lease_is_found_from_its_key_and_revoked(dashboard: Dashboard) -> None:
     """The key links to its lease, which lists it."""
     page = dashboard.page
@@ -254,6 +256,7 @@ def test_a_lease_is_found_from_its_key_and_revoked(dashboard: Dashboard) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_failures_from_before_the_page_opened_are_shown(dashboard: Dashboard) -> None:
     """A webhook with attempts left has no dead letters, but is not shown as free of failures."""
     page, api = dashboard.page, dashboard.api
@@ -275,6 +278,7 @@ def test_failures_from_before_the_page_opened_are_shown(dashboard: Dashboard) ->
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_an_edit_changes_only_the_headers_that_were_edited(dashboard: Dashboard) -> None:
     """Changes that others make while the dialog is open are kept."""
     page, api = dashboard.page, dashboard.api

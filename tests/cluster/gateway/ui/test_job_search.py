@@ -25,6 +25,7 @@ def dead_jobs(guarded: DashboardWithTokens, queue: str, recipients: list[str]) -
     return job_ids
 
 
+@pytest.mark.costly
 def test_bulk_actions_change_exactly_the_matches(guarded: DashboardWithTokens) -> None:
     """They reach beyond the page and the queue, but not beyond the search or the grants."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page
@@ -53,6 +54,7 @@ def test_bulk_actions_change_exactly_the_matches(guarded: DashboardWithTokens) -
     assert {row["state"]: row["jobs"] for row in counts} == {"ready": 1, "dead": 6, "cancelled": 55}
 
 
+@pytest.mark.costly
 def test_the_overview_leads_to_a_dead_job(guarded: DashboardWithTokens) -> None:
     """The form narrows the list, and the job's long error wraps."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page

@@ -27,6 +27,7 @@ def live(tmp_path: Path) -> Iterator[LiveGateway]:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_story_lists_runs_and_jobs(live: LiveGateway, browser: Page) -> None:
     """Each has a link or a command, a cut list says so, and a tag stays text."""
     environment = {"TREMULA_ENDPOINTS": str(live.node.config.listen.client)}

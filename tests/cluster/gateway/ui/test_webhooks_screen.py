@@ -72,6 +72,7 @@ def test_a_customer_manages_only_its_own_webhooks(guarded: DashboardWithTokens) 
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_silent_endpoint_is_never_green(guarded: DashboardWithTokens) -> None:
     """This holds on every screen that shows it. A reader can look, but all actions are disabled."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page
@@ -94,6 +95,7 @@ def test_a_silent_endpoint_is_never_green(guarded: DashboardWithTokens) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_an_owners_grants_decide_which_actions_are_enabled(guarded: DashboardWithTokens) -> None:
     """Managing one owner's webhooks enables nothing on those of another, which it may only read."""
     dashboard = guarded.dashboard
@@ -114,6 +116,7 @@ def test_an_owners_grants_decide_which_actions_are_enabled(guarded: DashboardWit
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_pause_is_shown_with_its_cause(dashboard: Dashboard) -> None:
     """Both the webhook's page and that of its handler name it."""
     with running_receiver(responding(429, Retry_After="3600")) as receiver:

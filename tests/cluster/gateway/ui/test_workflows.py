@@ -162,6 +162,7 @@ def test_the_json_of_a_run_is_exact(live: LiveGateway) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_run_in_the_dashboard(live: LiveGateway, browser: Page) -> None:
     """The timeline links to children, shows user text as text, and signals and retries."""
     page, dashboard = browser, Dashboard(browser, live.api.port)
@@ -193,6 +194,7 @@ def test_a_run_in_the_dashboard(live: LiveGateway, browser: Page) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_call_and_its_run_link_to_each_other(live: LiveGateway, browser: Page) -> None:
     """They do so on the command line and in the dashboard."""
     environment = {"TREMULA_ENDPOINTS": str(live.node.config.listen.client)}

@@ -235,7 +235,6 @@ def run_under_faults(seed: int) -> None:
     SimulatedCluster(seed).run(scenario, hooks=[work])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", seeds(100, in_ci=2))
 def test_each_key_keeps_its_order_under_faults(seed: int) -> None:
     """Nothing is lost or repeated, and no attempts of a key overlap."""

@@ -9,6 +9,7 @@ from simulation.node.world import World
 SEEDS = [pytest.param(n, marks=pytest.mark.slow if n == 1 else pytest.mark.full) for n in range(8)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", SEEDS)
 def test_followers_end_with_the_committed_output(seed: int) -> None:
     """Or with a gap, if retention has overtaken them."""

@@ -88,6 +88,7 @@ async def until_reported(expression: str, report: str, prometheus: Prometheus) -
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_each_panel_and_rule_can_have_data(tmp_path: Path) -> None:
     """It takes two nodes to have peers and ambiguous joins, and TLS to have a certificate."""
     server = program("prometheus", "prometheus")

@@ -83,7 +83,6 @@ def flipped(data: bytes, position: int, mask: int) -> bytes:
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 @pytest.mark.parametrize("used_before", [False, True])
 @pytest.mark.parametrize(
     "sizes",
