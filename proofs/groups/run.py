@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import trio
 
-from cluster.cli.groups.commands import summary
 from proofs.groups.consumer import HandledEvent
 from proofs.groups.faults import Faults
 from proofs.groups.lines import TOPIC, InputSummary, write_lines
@@ -241,8 +240,7 @@ class _Proof:
 
         async def poll() -> bool:
             found = {group["name"]: group for group in await self._client.groups()}
-            revision = int((await self._client.status())["revision"])
-            return all(summary(row, revision)["lag"] == 0 for row in found.values())
+            return all(row["lag"] == 0 for row in found.values())
 
         try:
             await until(poll, "no group lags", timeout_s=30.0)

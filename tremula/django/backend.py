@@ -235,10 +235,11 @@ class TremulaBackend(BaseTaskBackend):
         if not options_of(task):
             return given
         arguments = as_json([payload["args"], payload["kwargs"]]).encode()
-        options = parse_job_options(given, task.module_path, arguments) or {}
-        if "unique_key" in options:
-            options["unique_key"] = _own_key(task, options["unique_key"])
-        return options
+        parsed = parse_job_options(given, task.module_path, arguments) or {}
+        if "unique_key" in parsed:
+            given["unique_key"] = _own_key(task, parsed["unique_key"])
+            given["if_exists"] = parsed.get("if_exists")  # a derived key has its own default
+        return {name: value for name, value in given.items() if value is not None}
 
     def get_result(self, result_id: str) -> Any:
         """Return a task's current result. Raises TaskResultDoesNotExist."""

@@ -120,7 +120,7 @@ class JobProducer(LoopingClient[Jobs]):
             "limit": {"concurrency_key": key, "concurrency": 2},
             "unique": {"unique_key": key},
             "same": {"unique": True},
-            "later": {"delay_ms": random.randrange(3_000)},
+            "later": {"delay": as_duration(random.randrange(3_000))},
             "plain": {"priority": random.choice(("critical", "high", "low"))},
         }
         node = self.world.any_node()
