@@ -17,6 +17,7 @@ from tremula.client import Entry
 from tremula.client.api.results import Decided, Page
 from tremula.effects import Effect
 from tremula.errors import Rejected
+from tremula.values.units import parse_duration
 
 LATENCY_S: Final = 0.05
 LATE_PROBABILITY: Final = 0.01
@@ -148,7 +149,8 @@ class RemoteClient(NamedTuple):
     async def get(self, key: str) -> Entry | None:
         return await self.remote.request(lambda: self.remote.keys.get(key))
 
-    async def put(self, key: str, value: bytes, ttl_ms: int) -> int:
+    async def put(self, key: str, value: bytes, ttl: str) -> int:
+        ttl_ms = parse_duration(ttl)
         return await self.remote.request(lambda: self.remote.put(key, value, ttl_ms))
 
     async def range(self, start: str, end: str, limit: int) -> Page:
