@@ -33,6 +33,7 @@ from cluster.core.machine.dense_copy import copy_rows
 from cluster.core.machine.key_history import history as key_history
 from cluster.core.machine.operations import VERSION_MIN
 from cluster.core.machine.plugins import plugins
+from cluster.core.machine.released_tables import converting_tables
 from cluster.core.system.private_files import create_private_database
 from hooks import capture
 from hooks.replicated import reports, settings
@@ -488,8 +489,9 @@ def _lacks_tables(connection: apsw.Connection) -> bool:
 
 def _add_tables(connection: apsw.Connection) -> None:
     connection.execute("BEGIN IMMEDIATE")
-    for schema in _SCHEMAS_ADDED + plugins().schemas:
-        connection.execute(schema).fetchall()
+    with converting_tables(connection):
+        for schema in _SCHEMAS_ADDED + plugins().schemas:
+            connection.execute(schema).fetchall()
     connection.execute("COMMIT")
 
 

@@ -7,7 +7,7 @@ A *round* runs every story at once. The backup follows the first round. One foll
 the second, so that today's code must apply the rest to its state. In the last round, the other
 follower is stopped, the leader appends entries that it cannot commit, and both are killed.
 
-The stories favour requests that hand out ids, and those that later formats apply differently.
+The stories favour requests that assign ids, and those that later formats apply differently.
 """
 
 import hashlib
@@ -27,11 +27,10 @@ FORMAT = int(sys.argv[1])
 if FORMAT >= 11:
     import flows
 
-    from tremula.client import open_trio_client
-    from tremula.errors import Rejected
+    from tremula import Rejected, open_trio_client
 else:
-    from tremula.client import open_trio_client
-    from tremula.errors import Rejected
+    from cluster.client import open_client as open_trio_client
+    from cluster.errors import Rejected
 
 HOST = "127.0.0.1"
 DECADE_MS = 10 * 365 * 86_400_000
@@ -48,7 +47,7 @@ class Node(NamedTuple):
 
 
 class Recorder:
-    """Sends requests, and keeps the record that record.py describes."""
+    """Sends requests, and keeps the record that archive.py describes."""
 
     def __init__(self, client: Any) -> None:
         self.client = client
@@ -119,7 +118,7 @@ async def publish_events(load: Recorder, name: str) -> None:
 
 
 async def consume_events(load: Recorder, name: str) -> None:
-    """Acknowledge one event, reject one and give up on one. The others are still to do."""
+    """Acknowledge one event, reject one and dead-letter one. The others are still to do."""
     await load.send("group.define", name, f"{name}.*", 1, "earliest", 1, {"mode": "competing"})
     for number in range(5):
         await load.send("publish", f"{name}.new", None, b"%d" % number)
@@ -320,7 +319,8 @@ async def main(folder: Path, nodes: list[Node]) -> None:
         load = Recorder(client)
         if FORMAT >= 11:
             await load.send("queue.define", flows.QUEUE, {})
-            nursery.start_soon(client.work, flows.QUEUE, flows.FLOWS)
+            functions = flows.FLOWS if FORMAT == 11 else list(flows.FLOWS.values())
+            nursery.start_soon(client.work, flows.QUEUE, functions)
         await run_round(load, 1)
         calls_in_round = len(load.calls)
         if FORMAT >= BACKUPS_SINCE:

@@ -9,6 +9,7 @@ run is repeated.
 
 import io
 import os
+import re
 import shutil
 import sys
 import tarfile
@@ -32,6 +33,7 @@ SHORT_SESSIONS = "\n[limits.hooks]\nmember_ttl_ms = 2000\nkeepalive_ms = 400\n"
 """After a restart, the hook waits until the session of its killed owner has expired."""
 LONG_WINDOW = f"\n[limits.client]\nidempotency_window_ms = {10 * 365 * 86_400_000}\n"
 IDEMPOTENCY_KEYS_SINCE = 11
+DURATIONS_SINCE = 16  # older releases need the keys with `_ms`
 KEPT = ("data-*/identity.json", "data-*/raft.*", "data-*/*.db*", "backup*", "*.record", "commit")
 """Not the operator's token, and not the stamp, by which a node would know that it has a copy."""
 
@@ -39,11 +41,11 @@ KEPT = ("data-*/identity.json", "data-*/raft.*", "data-*/*.db*", "backup*", "*.r
 def code_for(version: int, commit: str, scratch: Path) -> Path:
     """Return the packages that write this format.
 
-    Formats 6 and 7 got their last changes in commits that had begun the next format, and could not
-    yet hold a version back. So their version is lowered in a copy.
+    Format 7 got its last changes in a commit that had begun the next format, and could not yet hold
+    a version back. So its version is lowered in a copy.
     """
     packages = packages_of(commit)
-    if version not in (6, 7):
+    if version != 7:
         return packages
     copy = Path(shutil.copytree(packages, scratch / "code"))
     file = copy / "cluster/machine/operations.py"
@@ -57,6 +59,8 @@ async def kill_under_load(version: int, code: Path, folder: Path) -> None:
     settings = SETTINGS + SHORT_SESSIONS
     if version >= IDEMPOTENCY_KEYS_SINCE:
         settings += LONG_WINDOW
+    if version >= DURATIONS_SINCE:
+        settings = re.sub(r"_ms = (\d+)", r' = "\1ms"', settings)
     cluster = RealCluster(
         folder, settings=settings, environment=environment | {"PYTHONSAFEPATH": "1"}
     )
