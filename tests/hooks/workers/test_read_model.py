@@ -23,6 +23,7 @@ from tremula import HookContext, TremulaError, hook
 pytestmark = pytest.mark.slow
 
 SEEDS = range(*map(int, os.environ.get("TREMULA_READ_SEEDS", "0:2").split(":")))
+READS_MIN = 10
 SEEDS_MAX = 10  # to catch a planted bug
 KEYS = "abcd"
 CHAOS_S = 8
@@ -76,6 +77,8 @@ class Model:
             await cluster.sleep(2)
             async with cluster.chaos(CHAOS_S):
                 pass
+            while self.reads <= READS_MIN:  # the faults may have left the hook no time
+                await cluster.sleep(0.5)
             nursery.cancel_scope.cancel()
 
 
@@ -89,7 +92,7 @@ def run(seed: int, place: str, local_reads: str, monkeypatch: pytest.MonkeyPatch
 
     SimulatedCluster(seed).run(scenario, hooks=[] if place == "worker" else [model.module.check])
     assert not model.stale, f"a stale read: {model.stale[0]}"
-    assert model.reads > 5
+    assert model.reads > READS_MIN
 
 
 @pytest.mark.costly

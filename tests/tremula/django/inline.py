@@ -3,6 +3,7 @@
 import socket
 from dataclasses import make_dataclass
 from importlib import import_module
+from types import SimpleNamespace
 
 import django
 import pytest
@@ -12,7 +13,7 @@ from django.core.checks import run_checks
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, override_settings
 
-from tremula import HazardError, LimitExceeded, Rejected, Retry, Schedule, Snooze
+from tremula import HazardError, LimitExceeded, Rejected, Retry, Schedule, Snooze, UniqueViolation
 from tremula.testing import FakeCluster, LocalCluster
 
 EAGER = "tremula.django.eager.EagerBackend"
@@ -207,6 +208,21 @@ def test_a_refused_task_is_not_retried():
     """Its error keeps the class."""
     failed = calls_without_a_key.get_result(calls_without_a_key.enqueue().id)
     assert (failed.attempts, failed.errors[-1].exception_class) == (1, HazardError)
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("tremula.handlers.exceptions.Retry", Retry),
+        ("tremula.client.indexes.UniqueViolation", UniqueViolation),
+        ("tremula.client.api.records.indexes.UniqueViolation", UniqueViolation),
+    ],
+)
+def test_a_stored_error_finds_its_class_after_a_move(path, expected):
+    """The modules that these errors name are gone."""
+    result = SimpleNamespace(errors=[])
+    import_module("tremula.django.results").add_error(result, f"{path}: no\nWorker: w\nlines")
+    assert result.errors[0].exception_class is expected
 
 
 def test_eager_time_is_skipped():

@@ -40,7 +40,6 @@ class Member:
         self.machine = machine
         self.name = name
         self.work = HandlerWork(handler, LIMITS, 1 << 20)
-        self.work.buffer.waiting_max = 0  # no reading ahead, so that the tight limits apply
         self.progress = HandlerProgress(self.work, LIMITS, now_ms)
         self.running: list[tuple[Sequence[Item], int]] = []  # with the token of their partition
 
@@ -83,7 +82,8 @@ class Schedule:
     number of events in flight must be bounded. At the end the remaining members finish everything.
     """
 
-    def __init__(self, seed: int, **keys: object) -> None:
+    def __init__(self, seed: int, reads_ahead: bool, **keys: object) -> None:
+        self.reads_ahead = reads_ahead
         self.random = random.Random(seed)
         self.machine = SmallMachine()
         self.machine.do(groups.define, GROUP, "orders.*", PARTITIONS, "earliest", 0)
@@ -135,6 +135,8 @@ class Schedule:
         name = self.random.choice("abc")
         self.machine.do(membership.join, GROUP, name, 10_000)
         self.members[name] = Member(self.machine, name, self.now_ms, self.keys)
+        if not self.reads_ahead:
+            self.members[name].work.buffer.waiting_max = 0
         self.members[name].assign()
 
     def leave(self) -> None:
@@ -213,8 +215,11 @@ class Schedule:
                 bound = 2 * bound + LIMITS.read_events_max
             assert len(work.finished) <= bound + 3
             for held in work.partitions.values():
-                assert held.unfinished <= LIMITS.partition_events_max
                 assert held.unfinished == sum(len(key.events) for key in held.queues.values())
+            if self.reads_ahead:
+                continue  # its limit is far above the number of events here
+            for held in work.partitions.values():
+                assert held.unfinished <= LIMITS.partition_events_max
                 assert (
                     len(held.completed_above)
                     <= LIMITS.completed_ahead_max + LIMITS.unsettled_events_max + 8
@@ -348,9 +353,10 @@ class Schedule:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(100, in_ci=20))
-def test_a_random_schedule_loses_nothing_and_keeps_the_order(seed: int) -> None:
+@pytest.mark.parametrize("reads_ahead", [True, False])
+def test_a_random_schedule_loses_nothing_and_keeps_the_order(seed: int, reads_ahead: bool) -> None:
     """Under any schedule, floors are correct, keys stay in order and every event is handled."""
-    Schedule(seed).run()
+    Schedule(seed, reads_ahead).run()
 
 
 SHAPES: list[dict[str, object]] = [
@@ -366,6 +372,9 @@ SHAPES: list[dict[str, object]] = [
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(16, in_ci=4))
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: ",".join(shape))
-def test_shaping_keeps_the_delivery_guarantees(seed: int, shape: dict[str, object]) -> None:
+@pytest.mark.parametrize("reads_ahead", [True, False])
+def test_shaping_keeps_the_delivery_guarantees(
+    seed: int, shape: dict[str, object], reads_ahead: bool
+) -> None:
     """With any shaping option, keys stay in order and the newest event of each is handled."""
-    Schedule(seed, **shape).run()
+    Schedule(seed, reads_ahead, **shape).run()

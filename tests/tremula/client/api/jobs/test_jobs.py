@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
+import tremula
 from tests.harness.waiting import until_sync
 from tremula.client import asyncio as in_asyncio
 from tremula.client import blocking, open_trio_client
@@ -178,6 +179,8 @@ def test_invalid_input_is_explained(client: blocking.BlockingClient) -> None:
             client.work("wrong", functions)
     with pytest.raises(Malformed, match="has neither @job nor @workflow"):
         client.work("wrong", [print])
+    with pytest.raises(Malformed, match="grace_ms"):
+        client.work("wrong", [tremula.job("wrong", name="f")(lambda job: None)], grace_ms=1)
     with pytest.raises(Rejected, match="payload has at most"):
         client.submit("wrong", "any", b"x" * (1 << 20) + b"x")
     with pytest.raises(Rejected, match="no queue"):
