@@ -224,7 +224,7 @@ class HookLimits:
 
     # The handler host. A frame holds twice the largest event or set of effects.
     job_processes_max: int = limit(
-        16, "Processes for Python jobs; further jobs share the last. With 0 they share the hooks'."
+        16, "Processes for Python jobs; further sync jobs wait. With 0 they share the hooks'."
     )
     host_frame_bytes_max: int = limit(8 * MIB, "Size of a message to or from the handler host.")
     host_grace_ms: int = limit(500, "Time for an overdue attempt before its host is killed.")

@@ -1,4 +1,4 @@
-"""A worker knows which keys expire, although a node of the last release does not tell it."""
+"""A worker knows which keys expire, although a node of the last release does not report it."""
 
 from pathlib import Path
 

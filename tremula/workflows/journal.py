@@ -39,7 +39,7 @@ class Begun(NamedTuple):
     is_cancelled: bool
     submitted_ms: int
     origin: int | None = None  # the revision of the event that started the run
-    has_timers: bool = True  # unused
+    has_timers: bool = True  # always, and only here for the positions of the next fields
     has_all_steps: bool = False
     is_current: bool = False  # the cluster has entry version 16, and accepts what we record
 

@@ -434,8 +434,8 @@ def _id_of(journal: Journal, name: str) -> Any:
     names and keys in its journal may depend on that."""
     unique_key = journal.begun.unique_key
     recorded = journal.replay.recorded
-    is_from_0_4 = bool(recorded) and recorded[0].fingerprint is None
-    if unique_key is None and is_from_0_4:
+    is_format_11 = bool(recorded) and recorded[0].fingerprint is None
+    if unique_key is None and is_format_11:
         return None
     return run_id_of(name, journal.attempt.job_id, unique_key)
 

@@ -265,7 +265,7 @@ class Node:
             nursery.start_soon(index.run)
             self.peering.sync_members()
             self.transport.redial()
-            # A node that waits to be added has no state, but can tell that to `cluster doctor`.
+            # A node that waits to be added has no state, but can report that to `cluster doctor`.
             if engine.core.role == "outsider" and not has_initial_settings(self.config):
                 self.server.dispatcher.is_starting = True
                 await self._open_client_port(self.server, engine.core, nursery)

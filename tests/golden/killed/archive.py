@@ -1,4 +1,4 @@
-"""The archive of a killed cluster, and the record of what its client was told.
+"""The archive of a killed cluster, and the record of the replies to its client.
 
 data-a/, data-b/, data-c/   the data directories, as SIGKILL left them
 killed.record               the record at that moment

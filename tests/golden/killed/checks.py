@@ -1,4 +1,4 @@
-"""Compare a running cluster with the record of what an old release told its client."""
+"""Compare a running cluster with the record of an old release's replies."""
 
 from cluster.core.raft.entry_format import VERSION
 from tests.golden.killed import flows
@@ -121,7 +121,7 @@ async def finish_deliveries(client: TrioClient, record: Record) -> None:
 
 
 def _settled(record: Record) -> tuple[set[int], set[int]]:
-    """Return the events and jobs that have ended, and those whose fate the record does not tell."""
+    """Return the events and jobs that have ended, and those whose outcome is not in the record."""
     ended: set[int] = set()
     uncertain: set[int] = set()
     for call in record.sent("group.settle"):
