@@ -236,6 +236,7 @@ class TremulaBackend(BaseTaskBackend):
             return given
         arguments = as_json([payload["args"], payload["kwargs"]]).encode()
         parsed = parse_job_options(given, task.module_path, arguments) or {}
+        given["tags"] = parsed.get("tags")  # a list, whatever form was given
         if "unique_key" in parsed:
             given["unique_key"] = _own_key(task, parsed["unique_key"])
             given["if_exists"] = parsed.get("if_exists")  # a derived key has its own default

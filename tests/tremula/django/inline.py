@@ -283,3 +283,13 @@ def test_a_periodic_task(fake_cluster):
     assert nightly.get_result(f"default:{job.id}").return_value == 7
     with pytest.raises(ValueError, match="value"):
         options.job_options(schedule="1h")(echo)
+
+
+@pytest.mark.parametrize("tags", [str, lambda tag: [tag], lambda tag: iter([tag])])
+def test_a_deferred_unique_task_keeps_its_tag(fake_cluster, tags):
+    """The backend adds a tag of its own, by which the result finds its job."""
+    with transaction.atomic():
+        options.with_options(nightly, unique=True, tags=tags("billing")).enqueue(1)
+    (job,) = fake_cluster.jobs()
+    own, _added = job.options["tags"]
+    assert own == "billing"
