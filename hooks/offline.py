@@ -16,7 +16,7 @@ class OfflineHook:
         is_group = mark.group is not None
         table = options_of(mark.group) if is_group else {**mark.options, "pattern": mark.pattern}
         table |= {"name": name, "handler_id": name, "type": HandlerType.IN_PROCESS.value}
-        handler, problems = parse_handler(table, is_group=is_group)
+        handler, problems = parse_handler(table, is_decorated=True, is_group=is_group)
         if handler is None:
             raise ValueError(f"{name}: {'; '.join(map(str, problems))}")
         self._handler = handler

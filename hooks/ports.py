@@ -138,6 +138,10 @@ class ClusterPort(Keys, Protocol):
         """Search a range of revisions for the first match, for at most a few milliseconds."""
 
     @property
+    def entry_version(self) -> int:
+        """The version of the newest entry that this node has applied."""
+
+    @property
     def is_leader(self) -> bool:
         """Whether this node leads the cluster, as far as it knows."""
 

@@ -59,6 +59,7 @@ class Apply:
         "events_removed",
         "fed_prefixes",
         "followed_jobs",
+        "full_for",
         "handled_revision",
         "hop_limit",
         "job_ended",
@@ -77,6 +78,7 @@ class Apply:
         "sleeper_patterns",
         "source",
         "steady_ms",
+        "stops_writers",
         "summaries",
         "trimmed_to",
         "version",
@@ -96,6 +98,9 @@ class Apply:
         self.job_ended: JobEnded = _ignore_job_end
         # Called with `(apply, batch, revisions that stay)` before retention removes events.
         self.events_removed: Callable[[Apply, Any, frozenset[int]], None] = lambda *_: None
+        # Returns whether the log's cap keeps the events that a protected group needs.
+        self.stops_writers: Callable[[apsw.Connection, str], bool] = lambda *_: True
+        self.full_for: list[list[str]] = []  # see `cap_sweep.full_for`
         # The key prefixes that hooks follow. This is only a quick filter: it may contain outdated
         # prefixes, so a match is checked against the tables.
         self.fed_prefixes: tuple[str, ...] = ()

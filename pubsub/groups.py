@@ -29,6 +29,7 @@ from pubsub.group_state import (
     event_jobs,
     failed_changes,
     first_failures,
+    given_up,
     group_settings,
     handovers,
     inheritance,
@@ -41,6 +42,7 @@ from pubsub.group_state import (
     rates,
     released_reservations,
     reservations,
+    run_inputs,
     timer_table,
     worker_losses,
 )
@@ -92,6 +94,8 @@ SCHEMA: Final = (
     + failed_changes.SCHEMA
     + first_failures.SCHEMA
     + worker_losses.SCHEMA
+    + given_up.SCHEMA
+    + run_inputs.SCHEMA
     + released_loops.SCHEMA
     + loops.SCHEMA
     + call_table.SCHEMA
@@ -116,6 +120,7 @@ _TABLES_BY_GROUP: Final = (
     *failed_changes.TABLES_BY_GROUP,
     *first_failures.TABLES_BY_GROUP,
     *worker_losses.TABLES_BY_GROUP,
+    *given_up.TABLES_BY_GROUP,
     *timer_table.TABLES_BY_GROUP,
 )
 
@@ -231,6 +236,7 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
     losses.record_start(apply, row.id, row.pattern, floor)
     first_failures.forget(apply.connection, row.id)
     worker_losses.forget(apply.connection, row.id)
+    given_up.forget(apply.connection, row.id)
     apply.connection.execute("DELETE FROM group_completions WHERE group_id = ?", (row.id,))
     if group_settings.load(apply.connection, row.id).is_competing:
         competing_tables.reset(apply.connection, row.id, floor)

@@ -84,6 +84,9 @@ class JobExtension:
         """Check whether a waiting job can be cancelled without a cleanup."""
         return True
 
+    def on_woken(self, job_id: int) -> None:
+        """Note that an operator has made a scheduled job ready."""
+
     def on_forced_retry(self, job_id: int) -> None:
         """Note that an operator retries a dead job with `force`."""
 

@@ -10,7 +10,8 @@ operation does one *slice* of work, which depends only on the replicated state:
 
 A *protected* consumer group is one that retention waits for. Its *floor* is the revision up to
 which it has completed all events. A rule stops at the lowest floor of the protected groups whose
-pattern overlaps its own. The cap does not, and emits an event when it removes unread events.
+pattern overlaps its own. The cap instead keeps the single events that are needed (`cap_sweep.py`),
+and emits an event when it removes unread events of the groups that it does not wait for.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,10 +19,12 @@ from typing import Any, NamedTuple
 
 import apsw
 
-from pubsub import log, output_retention
+from pubsub import cap_sweep, log, output_retention
 from pubsub.apply import Apply
-from pubsub.consumer_groups.losses import LossCounter
+from pubsub.cap_sweep import Sweep
+from pubsub.consumer_groups.losses import LossCounter, record_kept
 from pubsub.log import Batch, EventLocation
+from pubsub.needs import Needs
 from pubsub.retention_rules import (
     ProtectedGroup,
     RetentionRow,
@@ -59,10 +62,33 @@ def is_due(connection: apsw.Connection, steady_ms: int, last: int | None = None)
     if any(rule.is_counting and rule.counted_to < last for rule in rules):
         return True
     ready = [rule for rule in rules if _has_work(connection, rule, last - 1, steady_ms)]
+    if rules[-1].is_cap and (sweep := cap_sweep.load(connection)) is not None:
+        if _is_sweep_due(connection, rules[-1], sweep, last, steady_ms):
+            return True
+        ready = [rule for rule in ready if not rule.is_cap]
     if not ready:
         return False
     found = protected_groups(connection)
     return any(rule.gone_to < _limit(rule, last, found) for rule in ready)
+
+
+def _is_sweep_due(
+    connection: apsw.Connection, cap: RetentionRow, sweep: Sweep, last: int, steady_ms: int
+) -> bool:
+    if not cap.is_exceeded():
+        return bool(sweep.full_for)
+    if _has_unswept(cap, sweep, _limit(cap, last, ())) or sweep.restart_ms is None:
+        return True
+    may_restart = sweep.is_outdated and steady_ms >= sweep.restart_ms
+    return may_restart or cap_sweep.progress_of(connection, sweep) != sweep.progress
+
+
+def _has_unswept(cap: RetentionRow, sweep: Sweep, limit: int) -> bool:
+    """Return whether the cap is exceeded, and the sweep has not reached the newest events."""
+    share = cap_sweep.RESERVE_SHARE
+    events, size_bytes = cap.events - sweep.kept_events, cap.bytes - sweep.kept_bytes
+    is_beyond_reserve = cap.is_filled_by(share * events, share * size_bytes)
+    return cap.is_exceeded() and is_beyond_reserve and sweep.swept_to < limit
 
 
 def held_back(connection: apsw.Connection, steady_ms: int) -> list[tuple[str, str]]:
@@ -99,6 +125,7 @@ def trim(apply: Apply, batches_max: Any) -> int | Rejection:
         RETENTION_SLICE_BYTES_MAX,
     )
     matcher = _RuleMatcher(rules)
+    matcher.sweep = cap_sweep.load(connection)
     last = log.last_revision(connection)
     before = [rule.row() for rule in rules]
     _count(connection, rules, matcher, last, bounds)
@@ -110,14 +137,46 @@ def trim(apply: Apply, batches_max: Any) -> int | Rejection:
         losses = LossCounter(apply, last)
         for rule in ready:
             trim_pass = _TrimPass(apply, rule, matcher, _limit(rule, last, found), losses)
-            removed += trim_pass.run(share)
+            if rule.is_cap and apply.version >= cap_sweep.SINCE:
+                needs = Needs(apply, found)
+                removed += trim_pass.run_around(needs, share)
+                found = [each for each in found if each not in needs.groups]
+            else:
+                removed += trim_pass.run(share)
             if rule.is_cap:
                 _report_lost_events(apply, trim_pass, found)
         losses.store()
+    if matcher.cap is not None and apply.version >= cap_sweep.SINCE:
+        _store_sweep(apply, matcher.cap, matcher.sweep, last)
     store(connection, [rule for rule, row in zip(rules, before, strict=True) if rule.row() != row])
     if any(rule.pattern == OUTPUT_TOPIC for rule in ready):
         output_retention.delete_unused_default(connection)
     return removed
+
+
+def _store_sweep(apply: Apply, cap: RetentionRow, sweep: Sweep | None, last: int) -> None:
+    """Decide whether the log is full, and whether the sweep starts again or has ended."""
+    connection, now_ms = apply.connection, apply.steady_ms
+    if sweep is not None and sweep.swept_to <= cap.gone_to and not cap.is_exceeded():
+        sweep = None
+    if sweep is not None:
+        progress = cap_sweep.progress_of(connection, sweep)
+        sweep.is_outdated |= progress != sweep.progress and sweep.restart_ms is not None
+        sweep.progress = progress
+    if sweep is not None and not _has_unswept(cap, sweep, _limit(cap, last, ())):
+        is_full = cap.is_exceeded() and cap.is_filled_by(sweep.kept_events, sweep.kept_bytes)
+        holders = sweep.main_holders() if is_full else []
+        groups = protected_groups(connection) if holders else []
+        sweep.full_for = sorted(
+            [each.group, each.pattern] for each in groups if each.group in holders
+        )
+        if sweep.restart_ms is None:
+            pause_ms = cap_sweep.RESTART_PAUSE_FACTOR * (now_ms - sweep.began_ms)
+            sweep.restart_ms = now_ms + max(cap_sweep.RESTART_MS_MIN, pause_ms)
+        elif sweep.is_outdated and now_ms >= sweep.restart_ms:
+            sweep = Sweep(cap.gone_to, now_ms, full_for=sweep.full_for)
+    cap_sweep.store(connection, sweep)
+    apply.full_for = [] if sweep is None else sweep.full_for
 
 
 def record_resized(connection: apsw.Connection, resized: Sequence[tuple[int, str, int]]) -> None:
@@ -145,6 +204,7 @@ class _RuleMatcher:
     def __init__(self, rules: Sequence[RetentionRow]) -> None:
         self.rules = [rule for rule in rules if not rule.is_cap]
         self.cap = next((rule for rule in rules if rule.is_cap), None)
+        self.sweep: Sweep | None = None  # of the cap
         self.counts = any(rule.is_counting for rule in rules)
         self._by_topic: dict[str, RetentionRow | None] = {}
         # Maps (depth, segment) to a bit mask of the rules whose pattern has that segment there. Bit
@@ -201,36 +261,68 @@ class _TrimPass:
         self.began_at = rule.gone_to
         self._removed = 0
         self._trimmed_to = 0
+        self._needs: Needs | None = None
+        self._sweep: Sweep | None = None  # set while it passes over needed events
+        self._blockers: list[str] = []  # the groups that need the event at which it has stopped
 
     def run(self, bounds: _Bounds) -> int:
         """Remove events within the bounds, and return their number."""
-        rule, connection = self.rule, self._apply.connection
-        start = self.began_at
+        self.rule.gone_to = self._remove_after(self.began_at, bounds)
+        return self._removed
+
+    def run_around(self, needs: Needs, bounds: _Bounds) -> int:
+        """Like `run`, for the cap: stop at a needed event, and then sweep beyond it."""
+        self._needs, cap, matcher = needs, self.rule, self._matcher
+        half = _Bounds._make(bound // 2 for bound in bounds)
+        self.run(bounds if matcher.sweep is None else half)
+        if matcher.sweep is not None and matcher.sweep.swept_to <= cap.gone_to:
+            full_for = matcher.sweep.full_for
+            matcher.sweep = Sweep(cap.gone_to, self._apply.steady_ms, full_for=full_for)
+        if self._blockers:
+            sweep = self._sweep = matcher.sweep or Sweep(cap.gone_to, self._apply.steady_ms)
+            matcher.sweep = sweep
+            sweep.holders = dict.fromkeys(self._blockers, 0) | sweep.holders
+            if _has_unswept(cap, sweep, self._limit):
+                sweep.swept_to = self._remove_after(sweep.swept_to, half)
+        elif matcher.sweep is not None and matcher.sweep.swept_to <= cap.gone_to:
+            matcher.sweep = None
+        lagging = [each.group for each in needs.groups if each.floor < self._trimmed_to]
+        record_kept(self._apply, lagging, self._trimmed_to)
+        return self._removed
+
+    def _remove_after(self, start: int, bounds: _Bounds) -> int:
+        """Remove events after a revision, and return the revision reached."""
+        connection = self._apply.connection
         if start >= self._limit:
-            return 0
+            return start
         found, reached = _read(connection, start, self._limit, bounds)
         for batch in found:
             stopped_at = self._plan_batch(batch, start)
             if stopped_at is not None:
                 reached = stopped_at - 1
                 break
-        for batch, kept in self._edits:
+        edits, self._edits = self._edits, []
+        for batch, kept in edits:
             kept_revisions = frozenset(location.revision for location in kept)
             self._losses.count_deleted(batch, kept_revisions)
             self._apply.events_removed(self._apply, batch, kept_revisions)
             log.remove_events(connection, batch, kept)
-        rule.gone_to = max(start, reached)
-        if self._removed:
-            record_trim(connection, rule.pattern, self._trimmed_to)
+        if edits:
+            record_trim(connection, self.rule.pattern, self._trimmed_to)
             self._apply.trimmed_to = max(self._apply.trimmed_to, self._trimmed_to)
-        return self._removed
+        return max(start, reached)
+
+    def _goes_on(self, is_old: bool) -> bool:
+        if self._sweep is not None:
+            return _has_unswept(self.rule, self._sweep, self._limit)
+        return is_old or self.rule.is_exceeded()
 
     def _plan_batch(self, batch: Batch, start: int) -> int | None:
         """Plan the removals from one batch. Return the revision at which to stop, if any."""
         rule, matcher = self.rule, self._matcher
         is_old = batch.wall_ms <= self._cutoff_ms
         last = batch.first_revision + batch.count - 1
-        if not (is_old or rule.is_exceeded()):
+        if not self._goes_on(is_old):
             return max(batch.first_revision, start + 1)
         if matcher.owns_all(rule) and last <= self._limit:
             self._edits.append((batch, []))
@@ -240,19 +332,27 @@ class _TrimPass:
         kept: list[EventLocation] = []
         stopped_at: int | None = None
         locations = log.event_locations(batch)
+        needed = {} if self._needs is None else self._needs.of_batch(batch)
         for location in locations:
+            size_bytes = location.end - location.start
             owner = matcher.rule_of(location.topic)
             is_governed = rule.is_cap or owner is rule
             if stopped_at is not None or location.revision <= start or not is_governed:
                 kept.append(location)
-            elif location.revision > self._limit or not (is_old or rule.is_exceeded()):
+            elif location.revision > self._limit or not self._goes_on(is_old):
                 stopped_at = location.revision
                 kept.append(location)
+            elif location.revision in needed:
+                kept.append(location)
+                if self._sweep is None:
+                    stopped_at, self._blockers = location.revision, needed[location.revision]
+                else:
+                    self._sweep.keep(size_bytes, needed[location.revision])
             else:
                 self._trimmed_to = self.removed_by_topic[location.topic] = location.revision
-                for each in (owner, matcher.cap):
+                for each in (owner, matcher.cap, matcher.sweep):
                     if each is not None:
-                        each.forget(location.revision, location.end - location.start)
+                        each.forget(location.revision, size_bytes)
         if len(kept) < len(locations):
             self._removed += len(locations) - len(kept)
             self._edits.append((batch, kept))

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from pubsub import output_retention
+from pubsub import cap_sweep, output_retention
 from pubsub.apply import Apply
 from pubsub.group_state import former_patterns
 from pubsub.group_state.group_settings import protected_floors
@@ -44,7 +44,7 @@ from tremula.values.rejection import Rejection
 CAP: Final = ""
 """The pattern of the cap on the whole log, which applies to every event."""
 
-SCHEMA: Final = """
+SCHEMA: Final = f"""
 CREATE TABLE IF NOT EXISTS retention_rules(
     pattern TEXT PRIMARY KEY,        -- '' is the cap of the whole log
     max_age_ms INTEGER,
@@ -63,6 +63,7 @@ CREATE TABLE IF NOT EXISTS retention_losers(
     id INTEGER PRIMARY KEY CHECK (id = 0),
     names BLOB NOT NULL              -- groups already reported as losing unread events to the cap
 ) STRICT;
+{cap_sweep.SCHEMA}
 """
 
 
@@ -97,6 +98,12 @@ class RetentionRow:
         """Return whether the rule's count or size limit is exceeded."""
         return (self.max_events is not None and self.events > self.max_events) or (
             self.max_bytes is not None and self.bytes > self.max_bytes
+        )
+
+    def is_filled_by(self, events: int, size_bytes: int) -> bool:
+        """Return whether so many events reach the rule's count or size limit."""
+        return (self.max_events is not None and events >= self.max_events) or (
+            self.max_bytes is not None and size_bytes >= self.max_bytes
         )
 
     def age_cutoff_ms(self, connection: apsw.Connection, steady_ms: int) -> int:
@@ -295,12 +302,11 @@ def delete_rule(apply: Apply, pattern: Any) -> bool | Rejection:
 
 
 def set_cap(apply: Apply, max_events: Any, max_bytes: Any = None) -> bool | Rejection:
-    """Apply `retention.cap`: limit the whole log, even if groups still need the events.
-
-    Two nils remove the cap. When unread events are removed, an event names the affected groups.
-    """
+    """Apply `retention.cap`: limit the whole log. Two nils remove the cap."""
     if not (_is_limit(max_events) and _is_limit(max_bytes)):
         return malformed("max_events and max_bytes: expected positive integers or nil")
+    cap_sweep.store(apply.connection, None)
+    apply.full_for = []
     if max_events is None and max_bytes is None:
         apply.connection.execute("DELETE FROM retention_rules WHERE pattern = ''")
         return True

@@ -452,15 +452,13 @@ class Timeout(OutcomeUnknown):
     kind = "timeout"
     timeout_ms: int
     _template = "no answer within {timeout_ms} ms; the request may still happen"
-    _awaited = ""  # the job whose end the caller waited for, if any
+    _awaited = ""  # the work whose end the caller waited for, if any
+    _state = "it may still be waiting or running. Wait again, or see its state with info()"
 
     def message(self) -> str:
         if not self._awaited:
             return super().message()
-        return (
-            f"stopped waiting for {self._awaited} after {self.timeout_ms} ms; it may still be"
-            " waiting or running. Wait again, or see its state with info()"
-        )
+        return f"stopped waiting for {self._awaited} after {self.timeout_ms} ms; {self._state}"
 
 
 @dataclass(eq=False)

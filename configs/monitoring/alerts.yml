@@ -193,7 +193,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "retention deleted events that handler {{ $labels.handler }} had not read"
-          description: "Its group is not protected from retention, or the cap on the whole log overrode the protection."
+          description: "Its group is not protected from retention, or it is a webhook or disabled, and the log has reached its cap."
           runbook: "cluster docs runbooks/consumer-lag"
       - alert: TremulaHandlerHostRestarts
         expr: increase(tremula_handler_host_restarts_total[15m]) > 5

@@ -339,7 +339,8 @@ def _parse_decorated(
         **function.options,
     }
     at = _path_of(function)
-    handler, problems = parse_handler(table, at, limits, is_group=hook_groups.is_group(table))
+    is_group = hook_groups.is_group(table)
+    handler, problems = parse_handler(table, at, limits, is_decorated=True, is_group=is_group)
     for problem in problems:
         key = ".".join(str(part) for part in problem.path[len(at) :])
         found.append(_decorator_problem(function, f"{key}: {problem.message}", problem.suggestion))

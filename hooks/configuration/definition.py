@@ -196,7 +196,8 @@ class HandlerDefinition:
         integer(0, lambda limits: limits.retry_count_max),
         HOOK_RETRIES.max_attempts - 1,
         "The number of attempts, including the first. `retry_count` sets the number of retries"
-        " instead, which is one less.",
+        " instead, which is one less. An `@hook` without this, `retry_for` or `on_failure` retries"
+        " an event that has a key until it succeeds.",
         spelling=spellings.MAX_ATTEMPTS,
         accepts_field_name=True,
     )
@@ -261,6 +262,9 @@ class HandlerDefinition:
     )
     required: bool = setting(boolean, False, "Do not start the node if the handler cannot load.")
     settings: TypeSettings | None = None  # None if this node may lack the handler's code
+    # A Python hook without a limit on its retries: events with a key are retried without end.
+    holds_keys: bool = False
+    is_webhook: bool = False  # in a file, whose `registered_type` does not say so
     key_prefixes: tuple[str, ...] = ()  # if any, its worker may read only these keys
     after_workers: tuple[str, ...] = ()  # the names in `after` that are marked as workers' hooks
     job_defaults: str = "{}"  # JSON: the default job options that its function declares
@@ -298,6 +302,11 @@ class HandlerDefinition:
     def gets_events(self) -> bool:
         """Whether the handler reads the log, as opposed to serving a queue."""
         return self.queue is None or self.submits_jobs
+
+    @property
+    def may_block(self) -> bool:
+        """Whether the hook service retries some of its events without end."""
+        return self.holds_keys or (self.on_failure is OnFailure.BLOCK and self.keys is None)
 
     @property
     def calls_pass_events(self) -> bool:
@@ -370,6 +379,8 @@ class HandlerDefinition:
             del policy["overlap"]
             if self.retry_for_ms is None:
                 del policy["retry_for_ms"]
+        if self.registered_type is HandlerType.IN_PROCESS:
+            policy |= {key: getattr(self, key) for key in _DERIVED_KEYS}
         if self.defined_in is not None:
             policy |= {"defined_in": self.defined_in, "has_namesake": self.has_namesake}
         if self.runs_on is not None:
@@ -383,7 +394,7 @@ class HandlerDefinition:
         known: dict[str, Any] = {
             key: _BUILDERS[key](value) if key in _BUILDERS and value is not None else value
             for key, value in policy.items()
-            if key in _POLICY_KEYS
+            if key in _POLICY_KEYS or key in _DERIVED_KEYS
         }
         if known.get("type") is self.registered_type:
             del known["type"]
@@ -405,6 +416,8 @@ class HandlerDefinition:
         values = {key: getattr(self, key) for key in keys_of(HandlerDefinition)}
         for settings in filter(None, (*(kind.settings() for kind in HandlerType), self.settings)):
             values |= {name: getattr(settings, name) for name in settings.declared_keys()}
+        if self.holds_keys:
+            values["holds_keys"] = True
         if self.keys is not None:  # `forward` has a key of the same name
             values |= {"keys": self.keys, "start": None}
         if self.keys is not None or self.retry_for_ms is not None:
@@ -437,6 +450,7 @@ def handler_of(group: str) -> str | None:
 _POLICY_KEYS: Final = dict.fromkeys(
     key for key in keys_of(HandlerDefinition) if key not in ("enabled", "required")
 )
+_DERIVED_KEYS: Final = ("holds_keys", "is_webhook")  # in the policy, but nobody writes them
 _BUILDERS: Final[Mapping[str, Callable[[Any], object]]] = {
     "pattern": compiled,
     "renamed_from": lambda names: names if isinstance(names, str) else tuple(names),

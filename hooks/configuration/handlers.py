@@ -20,6 +20,8 @@ _GROUP_KEYS: Final = {
     hook_groups.FUNCTIONS: _KEYS["pattern"]._replace(parser=hook_groups.functions),
     "renamed_from": _KEYS["renamed_from"]._replace(parser=hook_groups.renamed_from),
 }
+# With any of these, the hook itself, its jobs or the cluster decide when an event is given up.
+_OWN_RETRY_KEYS: Final = frozenset(("retry_count", "retry_for_ms", "on_failure", "keys"))
 _NO_OVERLAP: Final = (
     'requires a job function, or a function or command with scope = "cluster" and several'
     ' partitions, and without keys, batches, debounce, throttle or execution_mode = "job"'
@@ -31,13 +33,15 @@ def parse_handler(
     path: Path = (),
     limits: HookLimits = DEFAULT_LIMITS,
     *,
+    is_decorated: bool = False,
     is_group: bool = False,
     is_protocol: bool = False,
 ) -> tuple[HandlerDefinition | None, list[Problem]]:
     """Return the handler that a table defines, or None and all of its problems.
 
-    With `is_group`, the table describes a `HookGroup`: one handler with several functions, each for
-    its own pattern. For `is_protocol`, see `TableReader`.
+    With `is_decorated`, the table has the options of `@hook`. With `is_group`, it describes a
+    `HookGroup`: one handler with several functions, each for its own pattern. For `is_protocol`,
+    see `TableReader`.
     """
     # Types may declare the same key differently, as `template` is.
     own = [kind.settings.declared_keys() for kind in HandlerType if kind == table.get("type")]
@@ -66,6 +70,9 @@ def parse_handler(
     if after := values.get("after"):
         values["after"] = tuple(name.removeprefix(IN_WORKER) for name in after)
         values["after_workers"] = tuple(name for name in values["after"] if name not in after)
+    if is_decorated and "queue" not in values:
+        values["holds_keys"] = _OWN_RETRY_KEYS.isdisjoint(reader.table)
+    values["is_webhook"] = kind is HandlerType.WEBHOOK
     handler = HandlerDefinition(**values, has_own_concurrency="concurrency" in table)
     if handler.overlap and handler.gets_events and not handler.hands_over_keys:
         reader.problem("overlap", _NO_OVERLAP)

@@ -11,7 +11,9 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.control.long_waits import describe_limit
 from hooks.control.stage import InFlight, Stage
 from hooks.execution.events.partition import Item, PartitionWork
+from hooks.execution.events.shelf import ShelvedKey
 from hooks.execution.events.states import HandlerHold, ItemState, KeyState
+from hooks.execution.scheduling import suspects
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.long_waits import STALLED, is_stalled, reading_limit
 from hooks.replicated import pauses
@@ -47,6 +49,8 @@ def in_flight_state(
     """
     partition = work.partitions.get(work.definition.partition_of(delivery.order_key))
     item = None if partition is None else partition.open.get(delivery.revision)
+    if partition is not None and delivery.revision in partition.shelf.slots:
+        return _shelved_state(partition.shelf.keys[delivery.order_key], delivery.revision, now_ms)
     if (
         partition is not None
         and item is None
@@ -73,6 +77,22 @@ def in_flight_state(
         attempt=item.attempt,
         due_in_ms=None if due_ms is None else max(0, due_ms - now_ms),
         coalesced=item.coalesced,
+    )
+
+
+def _shelved_state(key: ShelvedKey, revision: int, now_ms: int) -> InFlight:
+    first = key.revisions[0]
+    stage, because = Stage.RETRYING, f"attempt {key.attempt - 1} failed"
+    if revision != first:
+        stage, because = Stage.QUEUED, f"event {first} of the same key comes first"
+    elif key.attempt == 1:
+        stage, because = Stage.HELD, _HOLD_REASONS[KeyState.OUTAGE]
+    return InFlight(
+        stage=stage,
+        because=because,
+        attempt=key.attempt if revision == first else 1,
+        due_in_ms=max(0, key.due_ms - now_ms) if stage is Stage.RETRYING else None,
+        coalesced=0,
     )
 
 
@@ -117,6 +137,8 @@ def _stage(
             return Stage.RETRYING, "it runs again", due_ms or now_ms
         case KeyState.SNOOZE:
             return Stage.RETRYING, "it is snoozed", due_ms
+        case KeyState.RETRY if suspects.is_suspended(item):
+            return Stage.HELD, "it kills its process, and waits for a deploy or an operator", None
         case KeyState.RETRY if item.attempt > 1:
             return Stage.RETRYING, f"attempt {item.attempt - 1} failed", due_ms
         case KeyState.RETRY:

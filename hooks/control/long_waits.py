@@ -9,16 +9,20 @@ from typing import Any, Final, NamedTuple
 
 from hooks.execution.events.partition import Item
 from hooks.execution.events.states import HandlerHold, KeyState
+from hooks.execution.scheduling import retry, suspects
 from hooks.execution.service import HookService
 from hooks.replicated import long_waits
-from hooks.replicated.long_waits import Wait
+from hooks.replicated.long_waits import STUCK, Wait
 from tremula.limits.events import INTEGER_MAX
+from tremula.runtime.api.delivery import Delivery
 
 FAILURES_MIN: Final = 5
-"""With the default of three retries, an ordinary failure takes fewer attempts than this."""
+"""An event that does not block its key is reported from this many failures, which is more than the
+default of three retries allows."""
 
 _AWAITED: Final[dict[str, str]] = {
     KeyState.RETRY: "the retry of a failed event",
+    STUCK: "an event that keeps failing",
     KeyState.SNOOZE: "the end of a snooze",
     KeyState.CONFLICT: "a transaction that keeps conflicting",
     KeyState.OUTAGE: "the end of an outage: nothing succeeds, so only a few keys are tried",
@@ -97,12 +101,15 @@ def failing_events(service: HookService) -> Iterator[FailingEvent]:
     for work in (work for each in (service, *service.worker_services) for work in each.works):
         items = [item for partition in work.partitions.values() for item in partition.open.values()]
         worst = max(items, key=_count_failures, default=None)
-        if worst is None or _count_failures(worst) < FAILURES_MIN:
+        is_stuck = worst is not None and retry.is_stuck(worst, work.definition)
+        if worst is None or not (is_stuck or _count_failures(worst) >= FAILURES_MIN):
             continue
         name, revision = work.definition.name, worst.revision
         errors = (past.error for past in service.history.of(name) if revision in past.revisions)
-        error = next(filter(None, errors), None)
+        error = next(filter(None, errors), None) or _last_error(worst)
         remedy = f"cluster hook history {name}"
+        if is_stuck and suspects.is_suspended(worst):
+            remedy += "; it kills its process, so it waits for a deploy or `cluster hook retry`"
         if worst.failed_probes:
             # If every waiting key begins with a bad event, that looks exactly like an outage.
             group = work.definition.group_of(service.port.node)
@@ -111,6 +118,22 @@ def failing_events(service: HookService) -> Iterator[FailingEvent]:
                 f" itself is at fault: cluster group skip {group} {revision}"
             )
         yield FailingEvent(name, revision, _count_failures(worst), error, remedy)
+
+
+def failure_before(service: HookService, name: str, delivery: Delivery) -> dict[str, Any] | None:
+    """Describe the failing event that this one is, or waits for, if this node knows of one."""
+    for work in (lane.work for lane in service.lanes_of(name)):
+        partition = work.partitions.get(work.definition.partition_of(delivery.order_key))
+        item = None if partition is None else partition.open.get(delivery.revision)
+        first = item.queue.events[0] if item and item.queue.events else None
+        if first is not None and (error := _last_error(first)):
+            return {"revision": first.revision, "failures": _count_failures(first), "error": error}
+    return None
+
+
+def _last_error(item: Item) -> str | None:
+    """Return it without its traceback."""
+    return item.failures[-1].error.partition("\n")[0] if item.failures else None
 
 
 def _count_failures(item: Item) -> int:

@@ -28,6 +28,7 @@ from hooks.control.group_state import (
     may_be_skipped,
 )
 from hooks.control.known_handlers import KnownHandler, find_handler, publish_topics
+from hooks.control.long_waits import failure_before
 from hooks.control.stage import (
     GroupEventState,
     Stage,
@@ -75,11 +76,15 @@ async def wait(
     handler = find_handler(service, name)
     if isinstance(handler, Rejection):
         return handler
+    response = _response(name, revision, PENDING, stall_reason(handler))
     if revision <= service.port.revision:
         event = event_at(service, revision)  # retention may have deleted it by now
         if isinstance(event, Rejection):
             return event
-    return _response(name, revision, PENDING, stall_reason(handler))
+        for delivery, _ in deliveries(service, handler, event):
+            if failure := failure_before(service, name, delivery):
+                response["failure"] = failure
+    return response
 
 
 async def flush(service: HookService, waiters: Waiters, name: str, revision: int) -> bool:

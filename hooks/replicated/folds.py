@@ -1,7 +1,8 @@
 """The folds in a handler's checkpoint (docs/adr/0084-scheduling-keys.md).
 
 A fold is `[mark, [[revision, slot], ...]]`: the partition has completed every event up to the mark,
-except the listed ones. It is the last item of a partition's row, after the handled changes.
+except the listed ones. With `[mark]`, the exceptions are those that are stored already. It is the
+last item of a partition's row, after the handled changes.
 """
 
 from collections.abc import Sequence
@@ -13,13 +14,16 @@ from tremula.limits.events import INTEGER_MAX, PARTITIONS_MAX
 from tremula.values.arguments import is_count
 
 SINCE: Final = 13  # entry version
+MARKS_ALONE_SINCE: Final = 17
 _POSITION: Final = ROW_ITEMS + 2
 _LISTS: Final = (list, tuple)  # faster than a union
 
 
 def with_fold(row: Sequence[object], fold: Fold) -> list[object]:
     """Return a row with a fold, and with empty lists for the optional items that it lacks."""
-    wire = [fold.mark, list(map(list, fold.waiting.items()))]
+    wire: list[object] = [fold.mark]
+    if fold.waiting is not None:
+        wire.append(list(fold.waiting.items()))
     return [*row, *([] for _ in range(_POSITION - len(row))), wire]
 
 
@@ -35,6 +39,8 @@ def split_folds(version: int, partitions: Any) -> tuple[Any, list[Fold]]:
             match attached:
                 case [mark, [*waiting]] if is_count(mark) and _are_waiting(waiting):
                     folds.append(Fold(row[0], mark, dict(waiting)))
+                case [mark] if version >= MARKS_ALONE_SINCE and is_count(mark):
+                    folds.append(Fold(row[0], mark, None))
         rows.append(row)
     return rows, folds
 

@@ -17,7 +17,13 @@ import apsw
 import msgpack
 
 from hooks.configuration import hook_groups
-from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_name, handler_of
+from hooks.configuration.definition import (
+    GROUP_PREFIX,
+    NODE_SEPARATOR,
+    HandlerType,
+    group_name,
+    handler_of,
+)
 from hooks.configuration.terms import Scope
 from hooks.replicated import key_passes
 from pubsub import group_reads, groups
@@ -188,3 +194,17 @@ def _node_has_handler(connection: apsw.Connection, node: str, handler: str) -> b
         (node, handler),
     ).get
     return found is not None
+
+
+def stops_writers(connection: apsw.Connection, group: str) -> bool:
+    """Return whether the log's cap waits for a protected group.
+
+    A receiver or a disabled handler may never return, and a hook on keys needs no old events.
+    """
+    query = "SELECT enabled, policy FROM hooks WHERE name = ?"
+    row: Any = connection.execute(query, (handler_of(group),)).get
+    if row is None:
+        return True
+    enabled, policy = row[0], msgpack.unpackb(row[1])
+    is_webhook = policy["type"] == HandlerType.WEBHOOK or policy.get("is_webhook")
+    return bool(enabled) and not is_webhook and policy.get("keys") is None

@@ -31,6 +31,7 @@ from tremula.protocol import prefix_range
 
 SINCE: Final = 13  # entry version
 EXACT_SINCE: Final = 14  # the entry version that added clean starts and retries without events
+FORCE_SINCE: Final = 17  # from which a resync that would count keys twice needs `force`
 RESYNC_REPORTS_SINCE: Final = 15  # the entry version that reports a resync without `on_reset`
 NOT_RESUMED: Final = INTEGER_MAX  # the `resumed_at` of a key that is still held
 RESET_KEY: Final = ""  # no key is empty, so a pending `on_reset` is held under this one

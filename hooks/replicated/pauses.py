@@ -2,6 +2,7 @@
 
 Each member has its own breaker, in memory. It reports a pause with its long waits. A member may
 not see that a handler was disabled for a moment, so it watches the revision of its last enabling.
+`hook.retry` counts as one, and so all waits for a retry end too.
 """
 
 from collections.abc import Iterable
@@ -20,7 +21,8 @@ def record_enabling(apply: Apply, handler: str, groups: Iterable[str]) -> None:
     """Make all members end their pauses."""
     if apply.version < long_waits.PAUSES_SINCE:
         return
-    apply.connection.execute("REPLACE INTO hook_enablings VALUES(?, ?)", (handler, apply.revision))
+    revision = max(apply.revision, enabled_at(apply.connection, handler) + 1)  # it must change
+    apply.connection.execute("REPLACE INTO hook_enablings VALUES(?, ?)", (handler, revision))
     long_waits.clear(apply, groups)
 
 

@@ -12,7 +12,7 @@ import msgpack
 _LOCAL_KEYS: Final = frozenset((
     "version", "start", "priority", "concurrency", "timeout_ms", "retry_count", "breaker_failures",
     "breaker_open_ms", "retry_for_ms", "max_hops", "defined_in", "has_namesake", "runs_on",
-    "functions", "overlap",
+    "functions", "overlap", "holds_keys", "is_webhook",
 ))  # fmt: skip
 """The keys in which the members of a group may differ, because they decide neither which events
 are handled nor in which order. All others are *shared*."""
@@ -63,6 +63,12 @@ def has_other_source(policy: Mapping[str, Any], active: Mapping[str, Any]) -> bo
         and "defined_in" in active
         and policy["defined_in"] != active["defined_in"]
     )
+
+
+def is_other_module(policy: Mapping[str, Any], active: Mapping[str, Any]) -> bool:
+    """Like `has_other_source`. Workers of 0.9 call each script `__main__`, which says nothing."""
+    sources = policy.get("defined_in"), active.get("defined_in")
+    return has_other_source(policy, active) and "__main__" not in sources
 
 
 def is_namesake(policy: Mapping[str, Any], active: Mapping[str, Any]) -> bool:

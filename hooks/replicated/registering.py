@@ -319,7 +319,10 @@ def _replacement_problem(
     if apply.version < deploys.SINCE or row.is_webhook:
         return _partitions_problem(apply, policy, own_groups)
     active = msgpack.unpackb(row.policy)
-    is_rival = policy["version"] == row.version and policies.has_other_source(policy, active)
+    is_other = policies.is_other_module(policy, active)
+    if apply.version < worker_hooks.MODULES_SINCE:
+        is_other = policies.has_other_source(policy, active)
+    is_rival = policy["version"] == row.version and is_other
     if is_rival or policies.is_namesake(policy, active):
         return policies.name_taken(active)
     return None

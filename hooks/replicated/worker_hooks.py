@@ -18,6 +18,7 @@ from pubsub.group_state.group_tables import load_group
 from tremula.values.rejection import Rejection
 
 SINCE: Final = 13  # entry version
+MODULES_SINCE: Final = 17
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS worker_hooks(
@@ -27,6 +28,11 @@ CREATE TABLE IF NOT EXISTS worker_hooks(
     is_reserved INTEGER NOT NULL,
     is_released INTEGER NOT NULL,
     withdrawn_token INTEGER          -- its group's fencing token when its last worker stopped
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS hook_modules(
+    name TEXT NOT NULL,
+    module TEXT NOT NULL,            -- it has had the name, so a rollback may return there
+    PRIMARY KEY(name, module)
 ) STRICT, WITHOUT ROWID;
 """
 
@@ -133,5 +139,18 @@ def store(connection: apsw.Connection, hook: WorkerHook) -> None:
     )
 
 
+def modules_of(connection: apsw.Connection, name: str) -> list[str]:
+    """Return the modules that have had a name. Older entries have recorded none."""
+    rows = connection.execute("SELECT module FROM hook_modules WHERE name = ?", (name,))
+    return [module for (module,) in rows]
+
+
+def store_modules(connection: apsw.Connection, name: str, modules: Iterable[str]) -> None:
+    connection.execute("DELETE FROM hook_modules WHERE name = ?", (name,))
+    query = "INSERT OR IGNORE INTO hook_modules VALUES(?, ?)"
+    connection.executemany(query, [(name, module) for module in modules])
+
+
 def delete(connection: apsw.Connection, name: str) -> None:
+    store_modules(connection, name, ())
     connection.execute("DELETE FROM worker_hooks WHERE name = ?", (name,))

@@ -11,6 +11,7 @@ of the next slot]`. It applies only if the stored slot is still the schedule's n
 The stored row calls the local time `shown_ms`. A *plan* is the result of one call of `firings`.
 """
 
+from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, Final
 
@@ -49,12 +50,16 @@ _STORED_SLOT: Final = 1
 _NEXT_SLOT: Final = 4
 
 
-def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
+def firings(
+    connection: apsw.Connection,
+    wall_ms: int,
+    must_wait: Callable[[ScheduleRow], bool] | None = None,
+) -> list[list[Any]]:
     """Return the argument of `schedule.fire` for the due schedules; empty if there are none."""
     found: list[list[Any]] = []
     slots = searched_ms = 0
     bytes_left = FIRED_DEFINITIONS_BYTES_MAX
-    schedules = schedule_state.due(connection, wall_ms)
+    schedules = schedule_state.due(connection, wall_ms, must_wait)
     for schedule in schedules:
         try:
             timing = from_stored(schedule.definition)

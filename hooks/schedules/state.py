@@ -6,8 +6,9 @@ All times are on the wall clock. `shown_ms` and `local_ms` both mean a slot's lo
 on a job submission exempts it from the defaults that workers register.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from hashlib import sha256
+from itertools import filterfalse
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -340,13 +341,18 @@ def page(
     return _decode_rows(rows)
 
 
-def due(connection: apsw.Connection, wall_ms: int) -> list[ScheduleRow]:
+def due(
+    connection: apsw.Connection,
+    wall_ms: int,
+    must_wait: Callable[[ScheduleRow], bool] | None = None,
+) -> list[ScheduleRow]:
     """Return as many due schedules as one operation can fire."""
     rows = connection.execute(
         "SELECT * FROM schedules WHERE due_ms <= ? ORDER BY due_ms, name LIMIT ?",
-        (wall_ms, FIRINGS_MAX),
+        (wall_ms, FIRINGS_MAX if must_wait is None else -1),
     )
-    return _decode_rows(rows)
+    found = _decode_rows(rows)
+    return found if must_wait is None else [*filterfalse(must_wait, found)][:FIRINGS_MAX]
 
 
 def next_due(connection: apsw.Connection) -> int | None:

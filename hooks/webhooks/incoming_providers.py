@@ -34,7 +34,7 @@ class Provider(NamedTuple):
 
     verify: Verify
     dedup_id: Extract
-    """Returns what a retry has in common with the first attempt."""
+    """Returns what a retry has in common with the first attempt, or "" if nothing shows one."""
     event_type: Extract
     """Returns the sender's name for the event type, given the payload that is published."""
     kept_headers: tuple[str, ...] = ()
@@ -98,6 +98,12 @@ def _header(name: str) -> Extract:
 
 def _body_digest(headers: Headers, body: bytes) -> str:
     return sha256(body).hexdigest()
+
+
+def _hmac_id(headers: Headers, body: bytes) -> str:
+    """Only the sender knows whether equal bodies are one delivery, as in open, closed, open."""
+    key = headers.get("idempotency-key")
+    return f"{key} {_body_digest(headers, body)}" if key else ""
 
 
 def _gitlab_id(headers: Headers, body: bytes) -> str:
@@ -218,5 +224,5 @@ PROVIDERS: Final[Mapping[str, Provider]] = {
         _field("type"),
         secret_problem=signing.key_problem,
     ),
-    "hmac": Provider(signatures.generic_hmac, _body_digest, lambda headers, payload: "event"),
+    "hmac": Provider(signatures.generic_hmac, _hmac_id, lambda headers, payload: "event"),
 }

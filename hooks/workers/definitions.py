@@ -57,7 +57,9 @@ def parse_declaration(declared: Mapping[str, Any], limits: HookLimits) -> Handle
             return f"{key}: applies only to hooks on nodes; {_ONLY_ON_NODES[key]}"
     table |= {"type": HandlerType.IN_PROCESS.value, "handler_id": table.get("name")}
     is_group = hook_groups.is_group(table)
-    handler, problems = parse_handler(table, limits=limits, is_group=is_group, is_protocol=True)
+    handler, problems = parse_handler(
+        table, limits=limits, is_decorated=True, is_group=is_group, is_protocol=True
+    )
     if handler is None:
         return "; ".join(map(str, problems))
     if handler.name.startswith(WEBHOOK_PREFIX):

@@ -184,13 +184,17 @@ class _Fetch:
         for revision, attempt, size_bytes, order_key in rows:
             event = PendingEvent(revision, attempt + 1, size_bytes, order_key)
             is_retained = self._is_retained(revision, scanned)
+            is_alone = is_retained and tables.is_suspect(self._apply.connection, group.id, revision)
+            if is_alone and self.events:
+                self._events_left = 0
+                break
             if is_retained and not self._add(event):
                 break
             taken.append(revision)
-            if not is_retained:  # a hard cap of retention takes precedence over the group
+            if not is_retained:  # the group is unprotected
                 group.forget(event)
                 count_lost_redelivery(self._apply, group.id)
-            if sum(scanned.values()) > FETCH_SCAN_BYTES_MAX:
+            if is_alone or sum(scanned.values()) > FETCH_SCAN_BYTES_MAX:
                 self._events_left = 0
                 break
         group.take_waiting(taken)
@@ -198,7 +202,7 @@ class _Fetch:
 
     def read_new(self) -> None:
         """Take events after the cursor. As in a partitioned group, events that retention has
-        deleted are skipped: the group is unprotected, or the cap of the whole log took precedence.
+        deleted are skipped.
 
         It reads a bounded number of events and bytes, and moves the cursor past those that do not
         match, so a fetch costs no more for a group whose events are rare.

@@ -6,6 +6,10 @@ The events are delivered again. Whether the lost delivery counts depends on the 
     the member joined again (a restart)          also counts: the event may have crashed it
     the member left                              does not count, and there is no backoff
 
+A member that is lost with several events may have only prefetched most of them. So in a consumer
+group these deliveries do not count. The events become *suspects*, each of which is then delivered
+alone, and counts its losses.
+
 A lease expires at its deadline, not when `lease.expire` deletes it. From then on its member's
 outcomes are rejected, even if no other member has the event yet.
 """
@@ -18,6 +22,7 @@ from pubsub.apply import Apply
 from pubsub.group_state import competing_tables as tables
 from pubsub.group_state import leasing_groups
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent
+from pubsub.group_state.queue import Queue
 from tremula.limits.events import LEASES_EXPIRED_EVENTS_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -25,6 +30,7 @@ from tremula.values.rejection import Rejection
 LEASE_ENDED: Final = "the lease ended without an answer"
 SPLIT_SINCE: Final = 10
 """The entry version from which a slice may end in the middle of a lease."""
+SUSPECTS_SINCE: Final = 17
 _EXPIRED_EVENTS_MAX_BEFORE: Final = 1_000  # in earlier entries, which finish their last lease
 
 
@@ -37,6 +43,7 @@ def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
         return malformed("up_to_elapsed_ms: expected a non-negative integer")
     execute = apply.connection.execute
     groups: dict[int, CompetingGroup] = {}
+    lost_members: set[tuple[int, str]] = set()
     ended = size = 0
     splits_leases = apply.version >= SPLIT_SINCE
     events_max = LEASES_EXPIRED_EVENTS_MAX if splits_leases else _EXPIRED_EVENTS_MAX_BEFORE
@@ -57,16 +64,35 @@ def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
         tables.rewrite_lease(apply.connection, lease_id, leased[len(events) :])
         group.in_flight -= len(events)
         ended += len(events)
+        had_others = len(leased) > 1 or (group_id, member) in lost_members
         if member is not None:
             size += sum(event.size_bytes for event in events)
+            lost_members.add((group_id, member))
         for event in events:
-            if member is None:  # the member has left (`end_leases`)
+            # Without a member, that has left (`end_leases`).
+            if member is None or _becomes_suspect(apply, group, member, event, had_others):
                 group.postpone(event, 0)
             else:
                 group.record_loss(event, LEASE_ENDED)
     for group in groups.values():
         group.store()
     return ended
+
+
+def _becomes_suspect(
+    apply: Apply, group: CompetingGroup, member: str, event: PendingEvent, had_others: bool
+) -> bool:
+    """Record a lost event as a suspect, unless it is one or its member had no other."""
+    if apply.version < SUSPECTS_SINCE or isinstance(group, Queue):
+        return False
+    execute = apply.connection.execute
+    query = "SELECT 1 FROM competing_leases WHERE group_id = ? AND member = ? LIMIT 1"
+    if not (had_others or execute(query, (group.id, member)).get):
+        return False
+    query = "DELETE FROM competing_suspects WHERE group_id = ? AND revision <= ?"
+    execute(query, (group.id, group.floor))
+    execute("INSERT OR IGNORE INTO competing_suspects VALUES(?, ?)", (group.id, event.revision))
+    return apply.connection.changes() > 0
 
 
 def next_due(connection: apsw.Connection) -> int | None:

@@ -4,8 +4,8 @@ A dead letter is stored under the revision of the event that failed. A redrive e
 is addressed to the group and carries the original or edited content. The same entry deletes the
 dead letter, so the content is always in exactly one of the two places.
 
-A failed key change is *superseded* once the group has handled a newer change of that key. Redriving
-it would bring back an old value, so a redrive skips it unless it is forced (`failed_changes`).
+A failed event is *superseded* once a handler has handled a later one of its key. Redriving it would
+undo that one, so a redrive skips it unless it is forced (`failed_changes`).
 """
 
 from functools import cached_property, partial
@@ -147,10 +147,10 @@ class _Changes:
         are compared with the store instead.
         """
         connection, key = self._apply.connection, event.key
-        if self._apply.version < failed_changes.SINCE or event.topic not in KEY_CHANGES:
+        if self._apply.version < failed_changes.SINCE or key is None:
             return None
         change = failed_changes.load(connection, self._group.id, revision)
-        if change is None and key is not None and self._has_newer_change(key, event):
+        if change is None and event.topic in KEY_CHANGES and self._has_newer_change(key, event):
             change = FailedChange(key, event.revision, is_superseded=True)
             failed_changes.store(connection, self._group.id, revision, change)
         return change

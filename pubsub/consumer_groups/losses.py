@@ -1,6 +1,6 @@
 """Count the events that retention deleted before a group had read them, to report the loss.
 
-Retention rules wait only for protected groups, and the cap of the whole log waits for none. A
+Retention waits only for protected groups, and its cap for only some of them (`needs.py`). A
 matching event counts as lost unless the group has completed it or, in a competing group, it has
 been dispatched. A dispatched one counts when its redelivery finds it gone.
 
@@ -21,19 +21,31 @@ import apsw
 from pubsub.apply import Apply
 from pubsub.event_summaries import summarize
 from pubsub.group_state import inheritance
-from pubsub.group_state.group_tables import ASLEEP, LOWEST_FLOORS_SQL, load_partitions
+from pubsub.group_state.group_tables import (
+    ASLEEP,
+    LOWEST_FLOORS_SQL,
+    load_group,
+    load_partitions,
+    unknown_group,
+)
 from pubsub.log import Batch
 from pubsub.retention_rules import compacted
 from tremula.events.addressing import ADDRESSED
+from tremula.events.key_changes import KEY_CHANGED
 from tremula.events.topics import compiled
 from tremula.groups.assignment import partition_of
 from tremula.limits.events import RETENTION_SLICE_GROUPS_MAX, RETENTION_SLICE_SLEEPERS_MAX
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS group_losses(
     group_id INTEGER PRIMARY KEY,
     events INTEGER NOT NULL,         -- events that retention removed unread
     steady_ms INTEGER NOT NULL       -- when that last happened
+) STRICT;
+CREATE TABLE IF NOT EXISTS group_dismissals(
+    group_id INTEGER PRIMARY KEY,
+    events INTEGER NOT NULL          -- of `group_losses`, when an operator last dismissed them
 ) STRICT;
 CREATE TABLE IF NOT EXISTS group_gaps(
     group_id INTEGER PRIMARY KEY,    -- of a group that was held for too long
@@ -46,10 +58,11 @@ CREATE TABLE IF NOT EXISTS group_prior_gaps(
     intact_from INTEGER NOT NULL     -- the revision after the last of those
 ) STRICT;
 """
-TABLES_BY_GROUP: Final = ("group_losses", "group_gaps", "group_prior_gaps")
+TABLES_BY_GROUP: Final = ("group_losses", "group_dismissals", "group_gaps", "group_prior_gaps")
 COUNTED_SINCE: Final = 4
 """The entry version that introduced this table."""
 REDELIVERIES_COUNTED_SINCE: Final = 13
+KEY_HOOKS_EXCLUDED_SINCE: Final = 17
 STARTS_BEFORE_GAPS_SINCE: Final = 13
 """Before this entry version, a start at "earliest" or a time was moved past the newest matching
 event that retention had removed, and so skipped the retained events of other topics."""
@@ -57,6 +70,7 @@ _ADD_SQL: Final = (
     "INSERT INTO group_losses VALUES(?1, ?2, ?3) ON CONFLICT(group_id)"
     " DO UPDATE SET events = events + ?2, steady_ms = ?3"
 )
+_WITH_DISMISSALS: Final = "group_losses AS l LEFT JOIN group_dismissals AS d USING(group_id)"
 
 
 class Loss(NamedTuple):
@@ -66,7 +80,7 @@ class Loss(NamedTuple):
     steady_ms: int
 
 
-class _LaggingGroup:
+class LaggingGroup:
     """A group that has not read all the events that may be deleted."""
 
     def __init__(self, connection: apsw.Connection, group_id: int, name: str, pattern: str) -> None:
@@ -103,7 +117,7 @@ class LossCounter:
 
     def __init__(self, apply: Apply, limit: int) -> None:
         self._apply = apply
-        self._groups: list[_LaggingGroup] = []
+        self._groups: list[LaggingGroup] = []
         if apply.version >= COUNTED_SINCE:
             rows: Iterable[Any] = apply.connection.execute(
                 f"SELECT g.id, name, pattern FROM ({LOWEST_FLOORS_SQL}) AS f"
@@ -112,9 +126,9 @@ class LossCounter:
                 " ORDER BY floor, g.id LIMIT ?",
                 (limit, RETENTION_SLICE_GROUPS_MAX),
             ).fetchall()
-            self._groups = [_LaggingGroup(apply.connection, *row) for row in rows]
-        self._by_topic: dict[str, list[_LaggingGroup]] = {}
-        self._sleepers: dict[int, _LaggingGroup] = {}  # found by topic, as there may be thousands
+            self._groups = [LaggingGroup(apply.connection, *row) for row in rows]
+        self._by_topic: dict[str, list[LaggingGroup]] = {}
+        self._sleepers: dict[int, LaggingGroup] = {}  # found by topic, as there may be thousands
 
     def count_deleted(self, batch: Batch, kept: Collection[int]) -> None:
         """Count the deletion of all events of a batch, except the revisions in `kept`."""
@@ -124,6 +138,8 @@ class LossCounter:
             if found is None or revision in kept:
                 continue
             topic, key, addressee, _ = found
+            if topic == KEY_CHANGED and self._apply.version >= KEY_HOOKS_EXCLUDED_SINCE:
+                continue  # its hook gets the key again
             readers = self._by_topic.get(topic)
             if readers is None:
                 is_addressed = topic in ADDRESSED  # for one group, whatever its pattern
@@ -145,7 +161,7 @@ class LossCounter:
             [(one.id, one.lost, self._apply.steady_ms) for one in counted if one.lost],
         )
 
-    def _find_sleepers(self, column: str, value: str) -> list[_LaggingGroup]:
+    def _find_sleepers(self, column: str, value: str) -> list[LaggingGroup]:
         """Return the sleepers that are awake, and whose pattern or name (`column`) is `value`."""
         connection = self._apply.connection
         limit = min(RETENTION_SLICE_GROUPS_MAX, RETENTION_SLICE_SLEEPERS_MAX - len(self._sleepers))
@@ -156,7 +172,7 @@ class LossCounter:
         ).fetchall()
         for row in rows:
             if row[0] not in self._sleepers:
-                self._sleepers[row[0]] = _LaggingGroup(connection, *row)
+                self._sleepers[row[0]] = LaggingGroup(connection, *row)
         return [self._sleepers[row[0]] for row in rows]
 
 
@@ -173,6 +189,31 @@ def record_start(apply: Apply, group_id: int, pattern: str, floor: int) -> None:
     if (gap := compacted(apply.connection, pattern, floor + 1)) is not None:
         query = "REPLACE INTO group_prior_gaps VALUES(?, ?)"
         apply.connection.execute(query, (group_id, gap.first_revision))
+
+
+def record_kept(apply: Apply, groups: Iterable[str], trimmed_to: int) -> None:
+    """Record that the cap has removed nothing that these groups need, up to a revision."""
+    apply.connection.executemany(
+        "INSERT INTO group_prior_gaps SELECT id, ?2 FROM consumer_groups WHERE name = ?1"
+        " ON CONFLICT DO UPDATE SET intact_from = max(intact_from, ?2)",
+        [(group, trimmed_to + 1) for group in groups],
+    )
+
+
+def dismiss(apply: Apply, group: Any) -> int | Rejection:
+    """Apply `group.dismiss`, and return how many lost events were still reported."""
+    if (row := load_group(apply.connection, group)) is None:
+        return unknown_group(group)
+    if reported := undismissed(apply.connection, row.id):
+        query = "REPLACE INTO group_dismissals SELECT group_id, events FROM group_losses"
+        apply.connection.execute(f"{query} WHERE group_id = ?", (row.id,))
+    return reported
+
+
+def undismissed(connection: apsw.Connection, group_id: int) -> int:
+    """Return how many events a group has lost since an operator last dismissed its losses."""
+    query = f"SELECT l.events - coalesce(d.events, 0) FROM {_WITH_DISMISSALS} WHERE group_id = ?"
+    return int(connection.execute(query, (group_id,)).get or 0)
 
 
 def expected_from(connection: apsw.Connection, group: str, revision: int) -> int:
@@ -193,11 +234,11 @@ def loss_of(connection: apsw.Connection, group_id: int) -> Loss | None:
     return None if row is None else Loss._make(row)
 
 
-def losers(connection: apsw.Connection, since_steady_ms: int, limit: int) -> list[str]:
-    """Return the first groups by name that have lost events since a time."""
+def losers(connection: apsw.Connection, limit: int) -> list[str]:
+    """Return the groups whose losses are not dismissed, the most recent first."""
     rows = connection.execute(
-        "SELECT name FROM group_losses CROSS JOIN consumer_groups ON id = group_id"
-        " WHERE steady_ms > ? ORDER BY name LIMIT ?",
-        (since_steady_ms, limit),
+        f"SELECT name FROM {_WITH_DISMISSALS} CROSS JOIN consumer_groups ON id = group_id"
+        " WHERE l.events > coalesce(d.events, 0) ORDER BY steady_ms DESC, name LIMIT ?",
+        (limit,),
     )
     return [name for (name,) in rows]

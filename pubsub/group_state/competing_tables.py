@@ -77,11 +77,16 @@ CREATE TABLE IF NOT EXISTS competing_failures(
     failures BLOB NOT NULL,          -- msgpack, as in dead_letter_failures
     PRIMARY KEY(group_id, revision)
 ) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS competing_suspects(
+    group_id INTEGER NOT NULL,
+    revision INTEGER NOT NULL,       -- it was lost with others, and is now delivered alone
+    PRIMARY KEY(group_id, revision)
+) STRICT, WITHOUT ROWID;
 """
 
 TABLES_BY_GROUP: Final = (
     "competing_groups", "competing_leases", "competing_waiting", "competing_keys",
-    "competing_failures",
+    "competing_failures", "competing_suspects",
 )  # fmt: skip
 
 SELECT: Final = f"""
@@ -486,3 +491,23 @@ def describe(connection: apsw.Connection, group_id: int) -> dict[str, Any]:
             for member, count in events.items()
         ]
     }
+
+
+def is_suspect(connection: apsw.Connection, group_id: int, revision: int) -> bool:
+    """Return whether an event is delivered alone (`competing_leases`)."""
+    query = "SELECT 1 FROM competing_suspects WHERE group_id = ? AND revision = ?"
+    return connection.execute(query, (group_id, revision)).get is not None
+
+
+def unfinished_revisions(connection: apsw.Connection, group_id: int) -> set[int]:
+    """Return the events up to a group's cursor that are not completed."""
+    rows: list[Any] = connection.execute(
+        "SELECT revision FROM competing_waiting WHERE group_id = ?1"
+        " UNION SELECT revision FROM competing_keys WHERE group_id = ?1",
+        (group_id,),
+    ).fetchall()
+    leases = connection.execute(
+        "SELECT events FROM competing_leases WHERE group_id = ?", (group_id,)
+    )
+    leased = {event.revision for (blob,) in leases for event in unpack_events(blob)}
+    return leased | {revision for (revision,) in rows}

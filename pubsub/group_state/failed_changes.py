@@ -1,10 +1,11 @@
-"""Track which dead letters are key changes that a newer one has superseded.
+"""Track which dead letters a later event of their key has superseded.
 
-Suppose that a handler fails on `k = 1`, and then handles `k = 2`. The dead letter of the first
-change is now *superseded*. Redriving (redelivering) such a change would overwrite a newer value or
-bring back a deleted key. Only the hook service knows which changes pass a handler's filter, so its
-checkpoints report the handled changes of the keys that have a row here. A row follows its change
-through a redrive until it is handled, because a newer change may be handled in between.
+Here each event with a key is a *change* of that key. Suppose that a handler fails on "paid", and
+then handles "refunded". The dead letter of the first change is now *superseded*, because redriving
+(redelivering) it would undo the second. Only the hook service knows which changes pass a handler's
+filter, so its checkpoints report the handled changes of the keys that have a row here. A row
+follows its change through a redrive until it is handled, because a newer change may be handled in
+between.
 
 A handler may also run each event as a job. The change then counts as handled when the job
 completes. Its row belongs to no group, since a job keeps its id when it moves to another queue.
@@ -28,6 +29,7 @@ from tremula.jobs.states import COMPLETED, DEAD, RUNNING
 from tremula.values.arguments import is_count
 
 SINCE: Final = 13  # entry version
+ALL_TOPICS_SINCE: Final = 17  # before, only writes, deletes and expiries were changes
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS failed_changes(
     revision INTEGER NOT NULL,       -- of the dead letter or job, or of the event that redrives it
@@ -61,6 +63,11 @@ class FailedChange(NamedTuple):
     original_revision: int
     is_superseded: bool = False
     is_forced: bool = False
+
+
+def is_tracked(apply: Apply, topic: object) -> bool:
+    """Return whether the events of a topic are changes, if they have a key."""
+    return apply.version >= ALL_TOPICS_SINCE or topic in KEY_CHANGES
 
 
 def load(connection: apsw.Connection, group_id: int, revision: int) -> FailedChange | None:
@@ -138,7 +145,7 @@ def record(apply: Apply, group: str, dead: Iterable[int], handled: Iterable[Any]
     group_id = connection.execute("SELECT id FROM consumer_groups WHERE name = ?", (group,)).get
     for revision in dead:
         event = dead_letter_copies.event_details(connection, group_id, revision)
-        if event is not None and event.topic in KEY_CHANGES and event.key is not None:
+        if event is not None and event.key is not None and is_tracked(apply, event.topic):
             _track(connection, group_id, revision, FailedChange(event.key, event.original_revision))
     for revision, key, original_revision in filter(_is_handled_change, handled):
         query = "SELECT 1 FROM dead_letters WHERE group_id = ? AND revision = ?"
@@ -189,14 +196,14 @@ def end_job(apply: Apply, group_id: int, job_id: int, state: int) -> list[JobRow
     if apply.version < SINCE:
         return []
     if state == DEAD:
-        if (change := _change_in_job(connection, group_id, job_id)) is not None:
+        if (change := _change_in_job(apply, group_id, job_id)) is not None:
             _track(connection, JOBS, job_id, change)
         return []
     query = "SELECT 1 FROM failed_changes WHERE group_id = ? LIMIT 1"
     if connection.execute(query, (JOBS,)).get is None:
         return []
     delete(connection, JOBS, job_id)
-    if state != COMPLETED or (change := _change_in_job(connection, group_id, job_id)) is None:
+    if state != COMPLETED or (change := _change_in_job(apply, group_id, job_id)) is None:
         return []
     rows: list[Any] = connection.execute(
         "UPDATE failed_changes SET is_superseded = 1 WHERE group_id = ? AND key = ?"
@@ -207,9 +214,9 @@ def end_job(apply: Apply, group_id: int, job_id: int, state: int) -> list[JobRow
     return [job for job in jobs if job and job.ended_ms is None and job.state != RUNNING]
 
 
-def _change_in_job(connection: apsw.Connection, group_id: int, job_id: int) -> FailedChange | None:
+def _change_in_job(apply: Apply, group_id: int, job_id: int) -> FailedChange | None:
     """Return the key change that a job contains (see hooks/attempts/job_submission.py)."""
-    row: Any = connection.execute(
+    row: Any = apply.connection.execute(
         "SELECT name, content FROM jobs JOIN job_contents USING(id) WHERE id = ?", (job_id,)
     ).fetchone()
     name, content = row
@@ -221,6 +228,6 @@ def _change_in_job(connection: apsw.Connection, group_id: int, job_id: int) -> F
         revision, topic, key = msgpack.unpackb(payload, strict_map_key=False)[0][0][:3]
     except ValueError, TypeError, LookupError, msgpack.UnpackException:  # a forged payload
         return None
-    if not (is_count(revision) and topic in KEY_CHANGES and isinstance(key, str)):
+    if not (is_count(revision) and is_tracked(apply, topic) and isinstance(key, str)):
         return None
     return FailedChange(f"{group_id} {name} {key}", revision)

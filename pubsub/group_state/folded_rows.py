@@ -11,7 +11,7 @@ from pubsub.group_state import group_tables as tables
 from pubsub.group_state import inheritance
 
 SINCE: Final = 15  # entry version
-_TABLES: Final = ("first_failures", "worker_losses", "failed_changes")
+_TABLES: Final = ("first_failures", "worker_losses", "failed_changes", "given_up_events")
 
 
 def prune(apply: Apply, name: str) -> None:

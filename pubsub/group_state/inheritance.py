@@ -98,7 +98,7 @@ class Fold(NamedTuple):
 
     partition: int
     mark: int
-    waiting: Mapping[int, int]  # as in `GroupPosition`
+    waiting: Mapping[int, int] | None  # as in `GroupPosition`; None keeps the stored exceptions
 
 
 NOTHING: Final = GroupPosition(0, (0,), frozenset())
@@ -159,13 +159,13 @@ def fold(apply: Apply, name: str, folds: Sequence[Fold]) -> None:
     connection = apply.connection
     group = tables.load_group(connection, name)
     assert group is not None, "its checkpoint was accepted"
+    if moves := [each for each in folds if each.waiting is None]:
+        _move_marks(apply, group, moves)
+    if not (folds := [each for each in folds if each.waiting is not None]):
+        return
     before, own = inherited(connection, name), stored_position(connection, group)
-    count = group.partitions
-    floors = [before.floors[n % len(before.floors)] for n in range(max(count, len(before.floors)))]
     marks = {each.partition: min(each.mark, apply.revision) for each in folds}
-    for partition, mark in marks.items():
-        for number in range(partition, len(floors), count):
-            floors[number] = max(floors[number], mark)
+    floors = _raised(before.floors, marks, group.partitions)
     waiting = _still_waiting(before, own, folds, marks)
     if len(waiting) > LEFT_WAITING_MAX:
         return
@@ -174,6 +174,45 @@ def fold(apply: Apply, name: str, folds: Sequence[Fold]) -> None:
         "DELETE FROM group_completions WHERE group_id = ? AND partition = ? AND revision <= ?",
         [(group.id, number, mark) for number, mark in marks.items()],
     )
+
+
+def _raised(floors: Sequence[int], marks: Mapping[int, int], partitions: int) -> list[int]:
+    raised = [floors[n % len(floors)] for n in range(max(partitions, len(floors)))]
+    for partition, mark in marks.items():
+        for number in range(partition, len(raised), partitions):
+            raised[number] = max(raised[number], mark)
+    return raised
+
+
+def _move_marks(apply: Apply, group: Group, folds: Sequence[Fold]) -> None:
+    """Apply folds that add no exception, at a cost that does not grow with the stored ones."""
+    connection = apply.connection
+    query = "SELECT position FROM group_inheritances WHERE group_id = ?"
+    if (packed := connection.execute(query, (group.id,)).get) is None:
+        return
+    before = inherited(connection, group.name)
+    marks = {each.partition: min(each.mark, apply.revision) for each in folds}
+    floors = _raised(before.floors, marks, group.partitions)
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(packed)
+    unpacker.read_array_header()
+    header = packed[: unpacker.tell()]
+    unpacker.skip()  # the former floors
+    packed = header + msgpack.packb(floors) + packed[unpacker.tell() :]
+    row = max(before.last_revision, *floors), packed
+    connection.execute("REPLACE INTO group_inheritances VALUES(?, ?, ?)", (group.id, *row))
+    _RECENT.appendleft((row, before._replace(last_revision=row[0], floors=tuple(floors))))
+    where = "FROM group_completions WHERE group_id = ? AND partition = ? AND revision <= ?"
+    for number, mark in marks.items():
+        bounds = group.id, number, mark
+        done = json.loads(
+            connection.execute(f"SELECT json_group_array(revision) {where}", bounds).get
+        )
+        connection.execute(f"DELETE {where}", bounds)
+        connection.executemany(  # exceptions are still listed, so their completions must stay
+            "INSERT INTO group_completions VALUES(?, ?, ?)",
+            [(group.id, number, each) for each in done if each in before.waiting],
+        )
 
 
 def _still_waiting(
@@ -190,7 +229,7 @@ def _still_waiting(
         if revision <= bounds[slot]:
             del waiting[revision]
     for each in folds:
-        for revision, slot in each.waiting.items():
+        for revision, slot in (each.waiting or {}).items():
             # A checkpoint may be repeated, so its events may be completed by now.
             is_folded = revision not in earlier and revision <= former_floors[slot]
             if is_folded or revision in before.completions:

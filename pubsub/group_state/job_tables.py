@@ -337,12 +337,14 @@ def moved_to(connection: apsw.Connection, queue: str, job_ids: list[int]) -> lis
     return [str(name).removeprefix(QUEUE_PREFIX) for (name,) in rows]
 
 
-def unfinished(connection: apsw.Connection, group_id: int, unique_key: str) -> JobRow | None:
-    """Return the unfinished job with this unique key, if any."""
+def unfinished(
+    connection: apsw.Connection, group_id: int, unique_key: str, name: str | None = None
+) -> JobRow | None:
+    """Return the unfinished job with this unique key, and with this name if one is given."""
     row = connection.execute(
         f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ? AND ended_ms IS NULL"
-        " ORDER BY id DESC LIMIT 1",
-        (group_id, unique_key),
+        " AND name = coalesce(?, name) ORDER BY id DESC LIMIT 1",
+        (group_id, unique_key, name),
     ).fetchone()
     return None if row is None else JobRow(*row)
 

@@ -2,7 +2,7 @@
 
 One event may crash every worker that gets it. A worker runs many events at once, so a loss does not
 show which one is at fault. After `SUSPECT_FROM` losses an event is a *suspect*, and runs alone.
-After `ALONE_MAX` further losses it fails.
+After `ALONE_MAX` further losses it fails, or holds its key until it is *forgiven*.
 
 Each report also deletes the rows up to the group's lowest *floor*, the revision up to which all
 events are completed. `folded_rows.py` deletes those above it.
@@ -14,7 +14,7 @@ from typing import Any, Final
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.group_state.group_tables import load_group, unknown_group
+from pubsub.group_state.group_tables import load_group, record_change, unknown_group
 from tremula.limits.events import COMPLETIONS_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -62,6 +62,17 @@ def suspects(connection: apsw.Connection, group: str, floor: int) -> dict[int, i
         (group, floor, SUSPECT_FROM),
     )
     return dict(rows)
+
+
+def forgive(apply: Apply, group: str) -> None:
+    """Give one more attempt to the events that have lost too many workers."""
+    apply.connection.execute(
+        "UPDATE worker_losses SET losses = ?2 WHERE losses > ?2"
+        " AND group_id = (SELECT id FROM consumer_groups WHERE name = ?1)",
+        (group, SUSPECT_FROM + ALONE_MAX - 1),
+    )
+    if apply.connection.changes():
+        record_change(apply, group)
 
 
 def forget(connection: apsw.Connection, group_id: int) -> None:

@@ -156,6 +156,7 @@ def retry(apply: Apply, queue: Any, job_ids: Any, force: Any = None) -> Any:
             return found.requeue(job)
         if job.state == SCHEDULED:
             found.make_ready(job)
+            apply.jobs.on_woken(job.id)
         return job.state == SCHEDULED
 
     return _for_each_job(apply, queue, job_ids, retry_now)

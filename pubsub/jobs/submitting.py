@@ -19,6 +19,7 @@ from pubsub.group_state import (
     job_retention,
     leasing_groups,
     rates,
+    run_inputs,
 )
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_renames import Address
@@ -31,7 +32,14 @@ from pubsub.jobs.queues import is_full, open_queue
 from tremula.events.event import JOB_SUBMITTED, expand_meta
 from tremula.jobs import unique_keys
 from tremula.jobs.defaults import with_defaults
-from tremula.jobs.retention import EXPLICIT_WINDOW, KEEP_SINCE, WINDOW_HEADER
+from tremula.jobs.retention import (
+    EXPLICIT_WINDOW,
+    KEEP_SINCE,
+    RUN_HEADER,
+    WINDOW_HEADER,
+    has_run_id,
+    reused_id,
+)
 from tremula.jobs.states import HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import (
     CANCEL,
@@ -102,7 +110,11 @@ def _submit_renamed(
             own_key = key and job_renames.translate_key(key, addresses, address.name)
             candidates[address] = group.id, own_key
     unique_ms = options.get("unique_ms")
-    taken = (each for each in candidates if _find_duplicate(apply, *candidates[each], unique_ms))
+    taken = (
+        each
+        for each, (group_id, own_key) in candidates.items()
+        if _find_duplicate(apply, group_id, own_key, unique_ms, _own_name(apply, each.name))
+    )
     chosen = next(taken, present)
     group_id, own_key = candidates[chosen]
     own_options = options if key is None else {**options, "unique_key": own_key}
@@ -134,7 +146,19 @@ def _submit(
     if delay_ms > DELAY_MS_MAX:
         return malformed(f"job.submit: at_ms: at most {DELAY_MS_MAX} ms from now")
     unique_key, unique_ms = options.get("unique_key"), options.get("unique_ms")
-    known = _find_duplicate(apply, group_id, unique_key, unique_ms)
+    known = _find_duplicate(apply, group_id, unique_key, unique_ms, _own_name(apply, name))
+    if known is None and options.get("if_exists") in (REFUSE, REPLACE, CANCEL):
+        known = _find_duplicate(apply, group_id, unique_key, unique_ms)  # these return no other job
+    has_id = apply.version >= run_inputs.SINCE and has_run_id(name, options, headers)
+    if has_id and headers and RUN_HEADER in headers:
+        headers = {each: text for each, text in headers.items() if each != RUN_HEADER} or None
+    if (
+        known
+        and has_id
+        and not options.get("if_exists")
+        and run_inputs.differs(apply, known.id, payload)
+    ):
+        return Rejection("job_exists", reused_id(name, known.id))
     may_be_derived = unique_key is not None and unique_keys.has_derived_form(unique_key, name)
     if known is None and may_be_derived:
         known = _find_by_bytes(apply, group_id, name, payload, unique_ms)
@@ -161,6 +185,8 @@ def _submit(
         payload, content_type, headers, policy, chains.meta_after(apply, delay_ms)
     )
     result = _insert(apply, group_id, (queue, name), delay_ms, options, content)
+    if has_id and not isinstance(result, Rejection):
+        run_inputs.record(apply, result[0], payload)
     if latest_ms is not None and not isinstance(result, Rejection):
         apply.connection.execute("INSERT INTO job_debounces VALUES(?, ?)", (result[0], latest_ms))
     return result
@@ -258,27 +284,37 @@ def _debounce(
     return (RETURN if if_exists == RESCHEDULE else None), own_latest_ms
 
 
+def _own_name(apply: Apply, name: str) -> str | None:
+    """Return the name that a duplicate must have. In older entries it may have any."""
+    return name if apply.version >= run_inputs.SINCE else None
+
+
 def _find_duplicate(
-    apply: Apply, group_id: int, unique_key: str | None, unique_ms: int | None
+    apply: Apply,
+    group_id: int,
+    unique_key: str | None,
+    unique_ms: int | None,
+    name: str | None = None,
 ) -> JobRow | None:
     """Return the job that holds the unique key: one that is unfinished, or was submitted within the
     window. The key is never released explicitly, because the job's row shows whether it is free."""
     if unique_key is None:
         return None
-    known = tables.unfinished(apply.connection, group_id, unique_key)
+    known = tables.unfinished(apply.connection, group_id, unique_key, name)
     if known is not None or unique_ms is None:
         return known
     row: Any = apply.connection.execute(
         f"SELECT {tables.COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ?"
-        " AND ended_ms > ?3 AND submitted_ms > ?3 ORDER BY id DESC LIMIT 1",
-        (group_id, unique_key, apply.wall_ms - unique_ms),
+        " AND ended_ms > ?3 AND submitted_ms > ?3 AND name = coalesce(?4, name)"
+        " ORDER BY id DESC LIMIT 1",
+        (group_id, unique_key, apply.wall_ms - unique_ms, name),
     ).fetchone()
     if row is not None:
         return None if job_retention.has_freed_id(apply, row[0]) else JobRow(*row)
     row = apply.connection.execute(
         f"SELECT {tables.COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ?"
-        " ORDER BY ended_ms DESC, id DESC LIMIT 1",
-        (group_id, unique_key),
+        " AND name = coalesce(?, name) ORDER BY ended_ms DESC, id DESC LIMIT 1",
+        (group_id, unique_key, name),
     ).fetchone()
     if row is None or not apply.jobs.keeps_unique_key(row[0]):
         return None

@@ -316,6 +316,9 @@ class ScenarioRun(Hosts):
                     f"{handler.name}: done with every event up to revision {floor}, "
                     f"not up to {matching[-1]}"
                 )
+                own = (each for each in self.attempts.all if each.handler == handler.name)
+                failed = [each for each in own if each.outcome not in ("returned", "running")]
+                found += [f"its last failure: {each}" for each in failed[-1:]]
         ours = {handler.queue for handler in self.modules.definitions}
         for queue in queues.listing(self._connection()):
             unfinished = queue["waiting"] + queue["running"] - self._resting_runs(queue["queue"])

@@ -28,6 +28,7 @@ Later formats add:
 - 15: a hazard, and a run that waits for its call to that group
 - 16: a run that has a fallback, and is dead after its cleanup, of a workflow with a former name;
   a job that was taken from a silent worker, one that is kept within a budget, and an ignored start
+- 17: the digests of the runs' inputs, and a dismissed loss
 """
 
 import shutil
@@ -242,6 +243,7 @@ async def make_losses(client: TrioClient) -> None:
         return bool((await client.group("careless").describe())["lost"])
 
     await until(lost, "the group has lost events")
+    await client.request("group.dismiss", ["careless"])  # format 17
 
 
 async def make_time(client: TrioClient) -> None:

@@ -50,6 +50,7 @@ CLUSTER_IDS = {
     "format-14": "ccfb34f638d8ceda573b90f93fa018e6",
     "format-15": "9ba39ae852cca329abd173e0813d777f",
     "format-16": "70beb66afcfc964910be84ed6483d9b0",
+    "format-17": "24ea2121646f37f792ff2e4f1a83b894",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -124,6 +125,9 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
         assert machine.connection.execute("SELECT losses FROM worker_losses").get == 1
     if machine.entry_version >= 15:
         check_hazard_and_conflict_queue(machine)
+    if machine.entry_version >= 17:
+        assert machine.connection.execute("SELECT count(*) FROM run_inputs").get == 3
+        assert machine.connection.execute("SELECT count(*) FROM group_dismissals").get == 1
     storage.close()
     raft_log.close()
     directory.close()
@@ -170,7 +174,7 @@ def check_runs(machine: Machine) -> None:
             (1, 2), (3, None),
         ]  # fmt: skip
         query = "SELECT retry_after_cleanup, needs_force FROM workflow_cleanup_rules"
-        assert execute(query).get == (0, 1)
+        assert execute(query).fetchall()[-1] == (0, 1)
         assert execute("SELECT starts FROM workflow_ignored_starts").get == 1
         assert execute("SELECT name, former_name FROM job_renames").get == ("undone", "unfinished")
     if machine.entry_version >= 15:

@@ -286,6 +286,10 @@ class FakePort:
     def failing_for_ms(self, group: str, revision: int) -> int | None:
         return 0
 
+    @property
+    def entry_version(self) -> int:
+        return self.cluster.version
+
     def elapsed_ms(self) -> int:
         return self.monotonic_ms()
 

@@ -7,7 +7,7 @@ import pytest
 
 from cluster.core.raft.entry_format import SERVED_MIN
 from tests.harness.previous_release import previous_release
-from tests.runbooks.runbook import Step
+from tests.runbooks.runbook import Step, read_steps
 from tests.runbooks.site import Site
 
 HOLD = r"sed -i '/^\[cluster\]/a hold_entry_version = 13' /etc/tremula/node.toml"
@@ -33,7 +33,7 @@ def start_release(site: Site, release: dict[str, str]) -> None:
 
 
 @pytest.mark.full
-def test_the_nodes_are_upgraded_and_one_is_rolled_back(site: Site, tmp_path: Path) -> None:
+def test_an_upgrade_is_rolled_back_and_then_confirmed(site: Site, tmp_path: Path) -> None:
     """The hold of an earlier upgrade may still be in a file."""
     start_release(site, previous_release(tmp_path / "release"))
     site.wait_until_ready("abc")
@@ -43,6 +43,13 @@ def test_the_nodes_are_upgraded_and_one_is_rolled_back(site: Site, tmp_path: Pat
     site.run("cluster kv put greeting hello")
     site.follow("upgrade", "Roll back")
     assert "hello" in site.run("cluster kv get greeting --endpoints 10.0.0.3:7470")
+    assert "another release: c" in site.run("cluster upgrade confirm", exit_code=1)
+    for step in read_steps("upgrade"):
+        if (step.section, step.machine) == ("Upgrade the nodes", "c"):
+            site.execute(step)
+    site.wait_until_ready("c")
+    site.follow("upgrade", "Switch to the new format")
+    assert "hello" in site.run("cluster kv get greeting")
 
 
 @pytest.mark.full

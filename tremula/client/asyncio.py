@@ -147,6 +147,10 @@ class AsyncioConsumer(ConsumerFacade[AsyncioDelivery], _AsyncClosing, AsyncioFor
         await asyncio.wrap_future(self._begin(Consumer.__aenter__))
         return self
 
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._note_end(error)
+        await super().__aexit__(kind, error, traceback)
+
     aclose = async_method(Consumer.aclose)
 
 

@@ -135,6 +135,10 @@ class BlockingConsumer(ConsumerFacade[BlockingDelivery], _Closing, BlockingForm)
         wait_for_result(self._begin(Consumer.__aenter__))
         return self
 
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._note_end(error)
+        super().__exit__(kind, error, traceback)
+
     close = blocking(Consumer.aclose)
 
 

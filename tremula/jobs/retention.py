@@ -13,6 +13,7 @@ KEEP_SINCE: Final = 16  # entry version
 QUEUE_KEEP_MS: Final = 3_600_000  # a queue's default; any other value wins over its functions'
 RUN_WINDOW: Final = "1d"  # the default of the option `unique`, for a run with an id
 _RUN_WINDOW_MS: Final = 86_400_000
+RUN_HEADER: Final = "workflow-id"  # marks a run's id whose `unique` is not the default
 WINDOW_HEADER: Final = "workflow-unique"
 """Marks a run whose `unique` was chosen, but equals the default that every client sends."""
 EXPLICIT_WINDOW: Final = "has_explicit_unique"  # the same mark in the stored policy
@@ -43,7 +44,21 @@ def with_window(options: Mapping[str, Any]) -> dict[str, Any]:
         if _RUN_WINDOW_MS in (in_ms("unique", window), options.get("unique_ms")):
             headers = {**(options.get("headers") or {}), WINDOW_HEADER: RUN_WINDOW}
             return {**options, "headers": headers}
-    return dict(options)
+    return {**options, "headers": {**(options.get("headers") or {}), RUN_HEADER: "1"}}
+
+
+def has_run_id(name: str, options: Mapping[str, Any], headers: Mapping[str, str] | None) -> bool:
+    """Check whether a submission has come through `with_window`."""
+    is_marked = options.get("unique_ms") == _RUN_WINDOW_MS or RUN_HEADER in (headers or ())
+    return is_marked and (options.get("unique_key") or "").startswith(f"{name}/")
+
+
+def reused_id(name: str, job_id: int) -> str:
+    """Return the message for a start with another input. The id itself may be personal data."""
+    return (
+        f'the run of "{name}" in job {job_id} has this id, and another input: use another id, or'
+        " choose with if_exists"
+    )
 
 
 def has_default_window(policy: Mapping[str, Any], headers: Mapping[str, str] | None) -> bool:

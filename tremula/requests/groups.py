@@ -410,6 +410,19 @@ def group_skip(group: str, revision: Count) -> Changed:
 
 
 @Request(
+    "group.dismiss",
+    MUTATION,
+    "pubsub.consumer_groups.losses:dismiss",
+    "group.manage()",
+    BOUNDED,
+    since=17,
+    for_deployer="group",
+)
+def group_dismiss(group: str) -> int:
+    """End the report of the events that a group has lost to retention, and return their number."""
+
+
+@Request(
     "group.discard",
     MUTATION,
     "pubsub.groups:delete_dead_letters",
@@ -521,8 +534,8 @@ def dlq_edit(
 )
 def dlq_redrive(group: str, revisions: list[Count], force: bool | None = None) -> list[t.Redriven]:
     """Deliver dead letters to their group again. Each becomes a `hooks.group.event_redriven` event
-    for that group alone; a job keeps its id. A key change that a newer one has superseded stays a
-    dead letter, unless `force` is true. After `partly_applied`, repeat the request."""
+    for that group alone; a job keeps its id. An event stays a dead letter if its handler has got a
+    later one of its key, unless `force` is true. After `partly_applied`, repeat the request."""
 
 
 @Request(

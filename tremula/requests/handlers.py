@@ -109,6 +109,33 @@ def hook_disable(handler: str, reason: str | None = None) -> Changed:
 
 
 @Request(
+    "hook.retry",
+    MUTATION,
+    "hooks.replicated.blocked_events:retry",
+    "handlers",
+    BOUNDED,
+    since=17,
+    for_deployer="handler",
+)
+def hook_retry(handler: str) -> Done:
+    """End the backoff of a handler's failed events, so that they run now."""
+
+
+@Request(
+    "hook.give_up",
+    MUTATION,
+    "hooks.replicated.blocked_events:give_up",
+    "handlers",
+    BOUNDED,
+    since=17,
+    for_deployer="handler and event",
+)
+def hook_give_up(handler: str, revision: Count) -> Changed:
+    """Make an event that blocks its key a dead letter: at once if it waits for a retry, or else
+    when it fails. Return false if the handler has finished it, or does not get it."""
+
+
+@Request(
     "hook.forget",
     MUTATION,
     "hooks.replicated.switches:forget",
@@ -169,10 +196,12 @@ def hook_release(handler: str) -> Changed:
     "handlers",
     BOUNDED,
     since=13,
+    arguments_since=(17,),
     for_deployer="handler",
 )
-def hook_resync(handler: str) -> Done:
-    """Run the `on_reset` of a hook on keys, and send it all keys again as new ones."""
+def hook_resync(handler: str, force: bool | None = None) -> Done:
+    """Run the `on_reset` of a hook on keys, and send it all keys again as new ones. A hook that
+    reads previous values and has no `on_reset` would count each key twice, and needs `force`."""
 
 
 @Request(

@@ -300,7 +300,7 @@ class FakeHandler:
         is_last = failed.final or self.policy.retries.is_last(item.failures, item.waited_ms)
         delay_ms = failed.retry_in_ms
         if delay_ms is None:
-            delay_ms = self.policy.backoff_ms(item.failures)
+            delay_ms = self.policy.backoff_ms(item.failures, item.delivery)
         item.waited_ms += max(1, delay_ms)
         item.retry_ms = self._log.elapsed_ms + max(1, delay_ms)
         if item.delivery.is_call:
@@ -308,6 +308,8 @@ class FakeHandler:
             is_last = is_last or item.retry_ms >= deadline_ms
         elif self.policy.on_failure == "block":
             is_last = False
+        elif self.policy.holds(item.delivery):
+            is_last = failed.final
         if not is_last:
             return "scheduled"
         state: State = "skipped" if self.policy.on_failure == "skip" else "dead"

@@ -19,8 +19,10 @@ from tremula.events.publisher import job_content
 from tremula.groups.failures import Failure
 from tremula.jobs.backoff import JOB_RETRIES
 from tremula.jobs.defaults import DERIVES_KEY, UNIQUENESS, with_defaults
+from tremula.jobs.retention import RUN_HEADER, has_run_id, reused_id
 from tremula.jobs.routes import Routes
 from tremula.jobs.states import dropped_result_note, priority_of, rank_of
+from tremula.jobs.unique_keys import derive_key
 from tremula.jobs.validation import CANCEL, POLICY, REFUSE, REPLACE, RESCHEDULE, RETURN
 from tremula.runtime.calls.outcomes import Outcome, Postponed, Succeeded
 from tremula.testing.fake_log import FakeLog, unsupported
@@ -156,6 +158,10 @@ class FakeJobs:
         )
         delay_ms = options.get("delay_ms") or options.get("debounce_ms") or 0
         delay_ms = max(delay_ms, self._log.delay_until(options.get("at_ms", 0)))
+        has_id = has_run_id(name, options, headers)
+        headers = {
+            each: text for each, text in (headers or {}).items() if each != RUN_HEADER
+        } or None
         job = SubmittedJob(
             id=job_id,
             queue=queue,
@@ -169,19 +175,26 @@ class FakeJobs:
         )
         due_ms = self._log.elapsed_ms + delay_ms
         self._times[job_id] = _Times(self._log.elapsed_ms, due_ms, due_ms)
-        known = self._find_duplicate(job)
+        known = self._find_duplicate(job, name)
+        if known is None and options.get("if_exists") in (REFUSE, REPLACE, CANCEL):
+            known = self._find_duplicate(job, None)
+        is_reused = known is not None and derive_key("", known.payload) != derive_key("", payload)
+        if known is not None and has_id and is_reused and not options.get("if_exists"):
+            raise Rejected("job_exists", reused_id(name, known.id))
         if known is not None and self._apply_if_exists(known, job):
             return [known.id, False]
         self.by_id[job_id] = job
         return [self._log.next_revision(self._log.trace.after(delay_ms)), True]
 
-    def _find_duplicate(self, job: SubmittedJob) -> SubmittedJob | None:
+    def _find_duplicate(self, job: SubmittedJob, name: str | None) -> SubmittedJob | None:
         key = job.options.get("unique_key")
         if key is None:
             return None
         for known in reversed(self.by_id.values()):
             age_ms = self._log.elapsed_ms - self._times[known.id].submitted_ms
             holds_key = known.ended_ms is None or age_ms < job.options.get("unique_ms", 0)
+            if name not in (None, known.name):
+                continue
             if holds_key and (known.queue, known.options.get("unique_key")) == (job.queue, key):
                 return known
         return None

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 from tremula.events.key_changes import RESET
 from tremula.events.topics import Pattern, did_you_mean
-from tremula.jobs.backoff import HOOK_RETRIES, Backoff, Retries
+from tremula.jobs.backoff import HELD_DELAY_MS_MAX, HOOK_RETRIES, Backoff, Retries
 from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.runtime.api.decorators import validate_function
 from tremula.runtime.api.delivery import Delivery
@@ -57,6 +57,9 @@ class HookPolicy:
         self.max_hops: int = options.get("max_hops") or EFFECT_HOPS_MAX
         self.retries = _retries_of(options)
         self.on_failure = options.get("on_failure") if self.keys is None else "block"
+        limits = ("max_attempts", "retry_for", "on_failure", "keys", "queue")
+        is_direct = options.get("execution_mode") != "job"
+        self.holds_keys = is_direct and all(options.get(each) is None for each in limits)
         after = options.get("after", ())
         names = [after] if isinstance(after, str) else after
         self.after = [name.removeprefix(IN_WORKER) for name in names]
@@ -74,10 +77,17 @@ class HookPolicy:
         found = (each for pattern, each in self.functions.items() if pattern.matches(topic))
         return next(found, None)
 
-    def backoff_ms(self, failures: int) -> int:
+    def holds(self, delivery: Delivery) -> bool:
+        """Return whether an event is retried until it succeeds, unless its failure is final."""
+        return self.holds_keys and delivery.event.key is not None and not delivery.is_call
+
+    def backoff_ms(self, failures: int, delivery: Delivery) -> int:
         if self.keys is not None:
             return KEY_BACKOFF.planned_ms(failures)
-        return self.retries.backoff.random_delay_ms(failures, random=0.5)  # the average
+        backoff = self.retries.backoff
+        if self.holds(delivery) and backoff is HOOK_RETRIES.backoff:
+            backoff = backoff._replace(max_ms=HELD_DELAY_MS_MAX)
+        return backoff.random_delay_ms(failures, random=0.5)  # the average
 
     def order_key(self, delivery: Delivery) -> str:
         return "" if self.options.get("order_by") == "handler" else delivery.order_key

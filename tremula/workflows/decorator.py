@@ -103,10 +103,12 @@ def workflow(
     """Mark a sync or async function of a run and an optional input as a workflow.
 
     Each event that matches the pattern `on` starts a run with its content as the input, once for
-    each `id(event)`. A run is cancelled `deadline` after its submission. With `strict_replay`, it
-    fails if a replay passes other arguments to a recorded step. `retry_after_cleanup` overrides the
-    project's setting of that name. `group` is the consumer group with which workers read `on`, by
-    default QUEUE.NAME-start. A rename must keep it. `options` are those of `@job`.
+    each `id(event)`. An event with a used id and other content becomes a dead letter, unless
+    `if_exists` says otherwise. A run is cancelled `deadline` after its submission. With
+    `strict_replay`, it fails if a replay passes other arguments to a recorded step.
+    `retry_after_cleanup` overrides the project's setting of that name. `group` is the consumer
+    group with which workers read `on`, by default QUEUE.NAME-start. A rename must keep it.
+    `options` are those of `@job`.
     """
     if callable(queue):
         raise TypeError("@workflow needs its parentheses: @workflow() or @workflow(QUEUE)")

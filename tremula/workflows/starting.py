@@ -65,7 +65,10 @@ def start_workflow(
     headers: dict[str, str] | None = None,
     **options: Unpack[JobOptions],
 ) -> Effect:
-    """Start a run, unless the workflow has one with this `id`. The options are those of a job."""
+    """Start a run, unless the workflow has one with this `id`. The options are those of a job.
+
+    If that one has another input, the start is rejected, unless `if_exists` says what to do.
+    """
     given = options if headers is None else {**options, "headers": headers}
     job = definition_of(target)
     if input is None and not (job is not None and job.arguments.is_none_ambiguous):
@@ -78,7 +81,7 @@ def start_workflow(
 
 def start_item(target: Target, item: object, id: str | None, options: JobOptions) -> Effect:
     """Like `start_workflow`, but None is an input like any other, and never an omitted one."""
-    return _submission(target, [item], arguments={}, run_id=id, options=options)
+    return _submission(target, [item], arguments={}, run_id=id, options=options, is_child=True)
 
 
 def start_child(target: Target, inputs: Sequence[object], keywords: Mapping[str, Any]) -> Effect:
@@ -89,7 +92,7 @@ def start_child(target: Target, inputs: Sequence[object], keywords: Mapping[str,
     if "input" in options and not inputs:
         inputs = [options.pop("input")]
     run_id = options.pop("id", None)
-    return _submission(target, inputs, arguments, run_id, options)
+    return _submission(target, inputs, arguments, run_id, options, is_child=True)
 
 
 def _parameter_names(
@@ -112,6 +115,8 @@ def _submission(
     arguments: dict[str, Any],
     run_id: str | None,
     options: Any,
+    *,
+    is_child: bool = False,
 ) -> Effect:
     """Return the `job.submit` for the call `target(*inputs, **arguments)`."""
     if "queue" in options:
@@ -120,8 +125,14 @@ def _submission(
         )
     job = definition_of(target)  # None for "QUEUE/NAME"
     if job is not None:
+        is_inherited = "if_exists" not in options
         job = job.using(**options)
         options = job.options  # now with those of its decorator
+        has_key = run_id is not None or not options.keys().isdisjoint(
+            ("unique", "unique_key", "debounce")
+        )
+        if is_inherited and (is_child or not has_key):  # it has no duplicate to decide about
+            options = {name: value for name, value in options.items() if name != "if_exists"}
     if run_id is not None:
         options = with_window({**options, "unique_key": unique_key_of(target, run_id)})
     payload = _payload(target, inputs, arguments)

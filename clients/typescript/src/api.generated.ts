@@ -334,6 +334,7 @@ export interface Routes {
   "POST /handlers/{handler}/disable": { input: { path: { handler: string }; body?: { reason?: string | null } }; output: { changed: boolean } };
   "POST /handlers/{handler}/enable": { input: { path: { handler: string }; body?: { start?: "earliest" | "latest" | Integer | ["earliest" | "time", Integer] | null } }; output: { changed: boolean } };
   "GET /handlers/{handler}/history": { input: { path: { handler: string }; query?: { limit?: Integer } }; output: HandlerHistory };
+  "POST /handlers/{handler}/retry": { input: { path: { handler: string } }; output: boolean };
   "GET /handlers/{handler}/timers": { input: { path: { handler: string }; query?: { key?: string; after?: Integer; limit?: Integer; level?: "linearizable" | "local" } }; output: { timers: Array<Timer>; more: boolean } };
   "GET /health": { input: {  }; output: Health };
   "POST /increment": { input: { body: { key: string; amount?: Integer | null; ttl_ms?: Integer | null; lease?: string | null } }; output: Incremented };
@@ -463,6 +464,7 @@ export const KEYED_ROUTES: ReadonlySet<string> = new Set([
   "POST /handlers/{handler}/call",
   "POST /handlers/{handler}/disable",
   "POST /handlers/{handler}/enable",
+  "POST /handlers/{handler}/retry",
   "POST /increment",
   "PUT /kv",
   "DELETE /kv",

@@ -6,8 +6,10 @@ from typing import Annotated, Any
 import typer
 
 from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.framework.all_nodes import request_all
 from cluster.cli.framework.session import Cli
 from tremula.client import TrioClient
+from tremula.client.api.admin.hooks import describe_failure
 from tremula.errors import Timeout
 from tremula.values.units import as_duration
 
@@ -52,10 +54,13 @@ async def finish_write(
             )
         except Timeout:
             state = (await client.hooks.info(name))["state"]
+            cause = (
+                await _find_failure(cli, name, revision) if state == ENABLED else f"it is {state}"
+            )
             cli.out.print_result(sentence, value | {"handled": [*outcomes]})
             raise Failure(
                 f"revision {revision} is written; handler {name} has not processed it after "
-                f"{cli.timeout_s:g} s" + ("" if state == ENABLED else f": it is {state}"),
+                f"{cli.timeout_s:g} s" + (f": {cause}" if cause else ""),
                 hint=f"`cluster hook explain {revision}` shows its progress.",
                 code=Exit.UNKNOWN_OUTCOME,
                 happened=True,
@@ -73,3 +78,10 @@ async def finish_write(
     cli.out.print_result(
         f"{sentence}, handled by {', '.join(outcomes)}", value | {"handled": [*outcomes]}
     )
+
+
+async def _find_failure(cli: Cli, name: str, revision: int) -> str | None:
+    """Return the error that holds an event's key. Only the node that retries it knows that."""
+    responses = await request_all(cli, "hooks.wait", [name, revision, 1])
+    failures = (each.get("failure") for each in responses if isinstance(each, dict))
+    return next(map(describe_failure, filter(None, failures)), None)

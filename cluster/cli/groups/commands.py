@@ -6,11 +6,13 @@ import typer
 
 from cluster.cli.console.quantities import duration_option, durations_option, with_durations
 from cluster.cli.framework.event_output import cluster_id_of, show_event
+from cluster.cli.framework.force import Force, check_move
 from cluster.cli.framework.names import GroupName
 from cluster.cli.framework.paging import After, Limit, Search, note_next_page
 from cluster.cli.framework.patterns import PatternArgument, check_pattern, warn_if_unmatched
 from cluster.cli.framework.session import Cli, Wide
 from cluster.cli.framework.start_position import START_HELP, Count, Start, parse_start
+from cluster.core.system.terminal import count_of
 from hooks.configuration.definition import handler_of
 from tremula.events.topics import validate_name
 from tremula.limits.events import PARTITIONS_MAX
@@ -215,11 +217,17 @@ async def _resume(cli: Cli, name: GroupName) -> None:
 
 
 async def _seek(
-    cli: Cli, name: GroupName, start: Annotated[str, typer.Argument(help=START_HELP)]
+    cli: Cli,
+    name: GroupName,
+    start: Annotated[str, typer.Argument(help=START_HELP)],
+    force: Force = False,
 ) -> None:
     """Move a group to another log position. Deliveries in flight become invalid."""
+    position = parse_start(start)
     async with cli.client() as client:
-        floor = await client.group(name).seek(parse_start(start))
+        if not force:
+            await check_move(client, name, position)
+        floor = await client.group(name).seek(position)
     cli.out.print_result(f"{name} reads from revision {floor + 1}", _position(name, floor))
 
 
@@ -235,9 +243,19 @@ async def _skip(
     cli.out.print_result(f"event {revision} {words}", {"group": name, "skipped": bool(skipped)})
 
 
-async def _delete(cli: Cli, name: GroupName) -> None:
+async def _dismiss(cli: Cli, name: GroupName) -> None:
+    """Stop `cluster doctor` from failing for the events that a group has lost to retention."""
+    async with cli.client() as client:
+        lost = await client.request("group.dismiss", [name])
+    text = f"{name}: the loss of {count_of(lost, 'event')} is dismissed"
+    cli.out.print_result(text if lost else f"{name} has no loss", {"group": name, "events": lost})
+
+
+async def _delete(cli: Cli, name: GroupName, force: Force = False) -> None:
     """Delete a group with its position and dead letters. It no longer holds back retention."""
     async with cli.client() as client:
+        if not force:
+            await check_move(client, name, "latest")
         await client.group(name).delete()
     cli.out.print_result(f"{name} is deleted", {"group": name, "deleted": True})
 
@@ -282,5 +300,6 @@ COMMANDS = {
     "group resume": _resume,
     "group seek": _seek,
     "group skip": _skip,
+    "group dismiss": _dismiss,
     "group delete": _delete,
 }

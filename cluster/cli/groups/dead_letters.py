@@ -1,8 +1,7 @@
 """`cluster dlq ...`: inspect, edit, redrive and purge dead letters.
 
 A *dead letter* is an event that a consumer group has given up on. To *redrive* it is to deliver it
-again. The change of a key is *superseded* if the group has since handled a newer change of that
-key.
+again. It is *superseded* if the group has since handled a later event of its key.
 """
 
 import re
@@ -84,7 +83,7 @@ async def _list(
     if more:
         cli.out.note(f"showing the first {limit}; use --all to show the rest")
     if superseded := [letter["revision"] for letter in letters if letter["superseded"]]:
-        cli.out.note(f"superseded by newer changes of their keys: {_abbreviate(superseded)}")
+        cli.out.note(f"superseded by later events of their keys: {_abbreviate(superseded)}")
     if not letters:
         cli.out.note(f'group "{group}" has no dead letters')
 
@@ -182,13 +181,13 @@ async def _redrive(
     every: All = False,
     error: WithError = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Also deliver key changes that are superseded.")
+        bool, typer.Option("--force", help="Also deliver the events that are superseded.")
     ] = False,
 ) -> None:
     """Deliver dead letters to their group again, in order and with any edits.
 
-    A write, delete or expiry stays a dead letter if the group has handled a newer change of its
-    key, which it would undo.
+    An event stays a dead letter if its handler has handled a later event of its key, which it would
+    undo.
 
     For dead jobs, use `cluster job retry`.
     """
@@ -219,7 +218,7 @@ async def _redrive(
     )
     if superseded:
         cli.out.note(
-            f"left because their keys have newer changes: {_abbreviate(superseded)}. Delete them"
+            f"left because their keys have later events: {_abbreviate(superseded)}. Delete them"
             f" with `cluster dlq purge {group} --superseded`, or deliver them with --force"
         )
     if missed := sorted(set(left) - set(superseded)):
@@ -240,7 +239,7 @@ async def _purge(
     every: All = False,
     error: WithError = None,
     superseded: Annotated[
-        bool, typer.Option("--superseded", help="Select the key changes that are superseded.")
+        bool, typer.Option("--superseded", help="Select the events that are superseded.")
     ] = False,
 ) -> None:
     """Delete dead letters permanently."""

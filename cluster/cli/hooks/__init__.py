@@ -288,6 +288,8 @@ COMMANDS = {
     "hook cancel-timers": Lazy("hooks.timers", "Cancel timers of a handler."),
     "hook enable": Lazy("hooks.switches", "Enable a disabled handler on every node."),
     "hook disable": Lazy("hooks.switches", "Disable a handler on every node."),
+    "hook retry": Lazy("hooks.switches", "Retry a handler's failed events now."),
+    "hook give-up": Lazy("hooks.switches", "Make events that hold their keys dead letters."),
     "hook forget": Lazy("hooks.switches", "Delete the state of a handler that nothing runs."),
     "hook release": Lazy("hooks.switches", "Let another token or the nodes take over a handler."),
     "hook resync": Lazy("hooks.switches", "Reset a hook on keys, and send it all keys again."),

@@ -1,26 +1,37 @@
-"""`cluster hook enable | disable | forget | settings`: cluster-wide handler state."""
+"""`cluster hook enable | disable | retry | forget | settings`: cluster-wide handler state."""
 
+from contextlib import suppress
 from typing import Annotated, Any
 
+import trio
 import typer
 
-from cluster.cli.console.outcome import Failure
+from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.framework.force import Force, check_move
 from cluster.cli.framework.names import HandlerName
 from cluster.cli.framework.own_grants import OBSERVE, has_grant
 from cluster.cli.framework.session import Cli, Reason
 from cluster.cli.framework.start_position import ResumeAt, parse_start
 from cluster.cli.hooks.pauses import note_pause
+from cluster.core.system.terminal import count_of
 from cluster.features.support.diagnosis import format_load_problem
+from hooks.configuration.definition import group_name
 from tremula.client import TrioClient
+from tremula.errors import Forbidden, Timeout
 from tremula.events.catalogue import publish_problem
 
 
-async def _enable(cli: Cli, name: HandlerName, start: ResumeAt = None) -> None:
+async def _enable(
+    cli: Cli, name: HandlerName, start: ResumeAt = None, force: Force = False
+) -> None:
     """Enable a disabled handler on every node. A paused group stays paused."""
     position = None if start is None else parse_start(start)
     async with cli.client() as client:
         handler = await _require_handler(client, name)
         is_paused = "paused" in handler["state"]
+        if position is not None and not force and not handler.get("enabled"):
+            for group in handler.get("groups", [group_name(name)]):
+                await check_move(client, group, position)
         is_new = await client.hooks.enable(name, position)
     if not is_new and start is not None:
         raise Failure(
@@ -43,11 +54,50 @@ async def _disable(cli: Cli, name: HandlerName, reason: Reason = None) -> None:
     cli.out.print_result(sentence, {"handler": name, "changed": is_new})
 
 
-async def _forget(cli: Cli, name: HandlerName) -> None:
+async def _retry(cli: Cli, name: HandlerName) -> None:
+    """Retry a handler's failed events now, instead of after their backoff."""
+    async with cli.client() as client:
+        await _require_handler(client, name)
+        await client.hooks.retry(name)
+    cli.out.print_result(f"{name} retries its failed events now, if any", {"handler": name})
+
+
+async def _give_up(
+    cli: Cli,
+    name: HandlerName,
+    revisions: Annotated[list[int], typer.Argument(min=1, help="Revisions of the events.")],
+) -> None:
+    """Make events that hold their keys dead letters. The later events of those keys continue."""
+    states: dict[int, str] = {}
+    async with cli.client() as client:
+        await _require_handler(client, name)
+        unfinished = [each for each in revisions if await client.hooks.give_up(name, each)]
+        with trio.move_on_after(cli.timeout_s), suppress(Forbidden, Timeout):
+            for revision in unfinished:
+                states[revision] = (await client.wait_handled(name, revision)).state
+    dead = [revision for revision, state in states.items() if state == "dead_letter"]
+    pending = [each for each in unfinished if each not in states]
+    fields = {"handler": name, "dead_letters": dead, "pending": pending}
+    cli.out.print_result(f"{count_of(len(dead), 'event')} given up", fields)
+    if others := [each for each in revisions if each not in (*dead, *pending)]:
+        raise Failure(
+            f"{name} has finished, or does not get: {', '.join(map(str, others))}",
+            hint=f"`cluster hook explain {others[0]}` shows the details.",
+        )
+    if pending:
+        raise Failure(
+            f"not given up yet: {', '.join(map(str, pending))}",
+            hint="Each becomes a dead letter when its next attempt fails.",
+            code=Exit.UNKNOWN_OUTCOME,
+            happened=True,
+        )
+
+
+async def _forget(cli: Cli, name: HandlerName, force: Force = False) -> None:
     """Permanently delete the position and dead letters of a handler that no node or worker has."""
     async with cli.client() as client:
         await _require_handler(client, name)
-        await client.hooks.forget(name)
+        await client.hooks.forget(name, force=force)
     cli.out.print_result(f"{name} is forgotten", {"handler": name})
     cli.out.note("its timers are deleted and its calls expire, unless a successor has them")
 
@@ -59,11 +109,11 @@ async def _release(cli: Cli, name: HandlerName) -> None:
     cli.out.print_result(f"{name} is released", {"handler": name, "changed": is_new})
 
 
-async def _resync(cli: Cli, name: HandlerName) -> None:
+async def _resync(cli: Cli, name: HandlerName, force: Force = False) -> None:
     """Reset a hook on keys, and send it all keys again. `cluster hook info` shows the progress."""
     async with cli.client() as client:
         await _require_handler(client, name)
-        await client.hooks.resync(name)
+        await client.hooks.resync(name, force=force)
     cli.out.print_result(f"{name} gets all of its keys again", {"handler": name})
 
 
@@ -140,6 +190,8 @@ async def _require_handler(client: TrioClient, name: str) -> dict[str, Any]:
 COMMANDS = {
     "hook enable": _enable,
     "hook disable": _disable,
+    "hook retry": _retry,
+    "hook give-up": _give_up,
     "hook forget": _forget,
     "hook release": _release,
     "hook resync": _resync,

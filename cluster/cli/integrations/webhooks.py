@@ -16,12 +16,16 @@ from cluster.cli.console.outcome import Exit, Failure
 from cluster.cli.console.output import Brief
 from cluster.cli.console.quantities import duration_option
 from cluster.cli.console.times import parse_time, show_time
+from cluster.cli.framework.force import Force, check_move
+from cluster.cli.framework.own_grants import has_grant
 from cluster.cli.framework.paging import After, Limit, Search, note_next_page
 from cluster.cli.framework.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.framework.session import Cli, Reason, Wide
 from cluster.cli.framework.start_position import ResumeAt, parse_start
 from cluster.cli.hooks.pauses import note_pause
+from cluster.core.access.group_permissions import need_for_name
 from cluster.features.webhooks.changes import TABLES
+from hooks.configuration.definition import group_name
 from hooks.configuration.stored_webhook_settings import content_keys
 from tremula.client import TrioClient
 from tremula.errors import TremulaError
@@ -206,9 +210,11 @@ async def _update(
     _print_problem(cli, found)
 
 
-async def _delete(cli: Cli, webhook: Webhook) -> None:
+async def _delete(cli: Cli, webhook: Webhook, force: Force = False) -> None:
     """Delete a webhook with its secrets, dead letters and delivery history."""
     async with cli.client() as client:
+        if not force:
+            await _check_move(client, await client.webhooks.info(webhook), "latest")
         await client.webhooks.delete(webhook)
     cli.out.print_result(f"deleted: {webhook}", {"deleted": webhook})
 
@@ -340,16 +346,28 @@ async def _rotate(
     _print_secret(cli, created)
 
 
-async def _enable(cli: Cli, webhook: Webhook, start: ResumeAt = None) -> None:
+async def _enable(cli: Cli, webhook: Webhook, start: ResumeAt = None, force: Force = False) -> None:
     """Resume delivery where it stopped. An unverified receiver is verified again."""
     position = None if start is None else parse_start(start)
     async with cli.client() as client:
-        was_abandoned = (await client.webhooks.info(webhook)).get("abandoned")
+        before = await client.webhooks.info(webhook)
+        was_abandoned = before.get("abandoned")
+        if position is not None and not force:
+            await _check_move(client, before, position)
         found = await client.webhooks.enable(webhook, position)
     if was_abandoned and found["gap"]:
         cli.out.note(f"gap: {_describe_gap(found['gap'])}", style="yellow")
     cli.out.print_result(f"enabled: {webhook}", found)
     note_pause(cli.out, "webhook", webhook, found)
+
+
+async def _check_move(
+    client: TrioClient, webhook: dict[str, Any], start: int | str | list[Any]
+) -> None:
+    """An owner cannot read the group, and decides only about the events for its own receiver."""
+    group = group_name(webhook["webhook"])
+    if await has_grant(client, need_for_name("read", group)):
+        await check_move(client, group, start)
 
 
 async def _disable(cli: Cli, webhook: Webhook, reason: Reason = None) -> None:

@@ -1,7 +1,7 @@
 """`cluster workflow ...`: the job commands for runs, which can also be named as NAME/ID."""
 
 import re
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -37,6 +37,10 @@ async def _start(
     run_id: Annotated[
         str | None, typer.Option("--id", help="Start only one run with this ID.")
     ] = None,
+    if_exists: Annotated[
+        Literal["return", "refuse", "replace", "cancel"] | None,
+        typer.Option(help="What to do if a run has this ID. Default: refuse another input."),
+    ] = None,
     deadline_ms: Annotated[
         int | None, duration_option("--deadline", help="Cancel the run after this time.")
     ] = None,
@@ -44,10 +48,13 @@ async def _start(
     break_glass: BreakGlass = None,
 ) -> None:
     """Start a run with this input."""
+    if if_exists and not run_id:
+        raise typer.BadParameter("--if-exists requires --id")
     if run_id == "":
         raise typer.BadParameter("--id must not be empty")
     options: dict[str, object] = {"deadline_ms": deadline_ms}
     if run_id:
+        options |= {"if_exists": if_exists} if if_exists else {}
         options = with_window({**options, "unique_key": f"{name}/{run_id}"})
     job = name, _json(value, file), options
     await jobs.submit_job(cli, context, queue, *job, wait=wait, break_glass=break_glass)

@@ -254,6 +254,10 @@ def _is_listed(group: str, revision: int, request: Redacting) -> bool:
 
 
 def _outcome(outcome: Row, request: Redacting) -> Row:
+    if failure := outcome.get("failure"):
+        failed = log.event_at(request.connection, failure["revision"])
+        if not (failed and request.allows(needs_for_event(failed))):
+            outcome = {**outcome, "failure": without(failure, "error")}
     event = log.event_at(request.connection, outcome["revision"])
     is_readable = outcome["state"] == "pending" or (
         event and request.allows(needs_for_event(event))

@@ -47,8 +47,8 @@ class InitialSection:
     retention_max_bytes: int = setting(
         integer(0),
         0,
-        "Cap the size of the event log by removing the oldest events, even unread ones. 0 sets no"
-        " cap. Later, use `cluster retention cap`.",
+        "Cap the size of the event log by removing the oldest events that no reader needs. 0 sets"
+        " no cap. Later, use `cluster retention cap`.",
     )
     admin_token_hash: str | None = setting(
         string.checked(_token_hash_problem),

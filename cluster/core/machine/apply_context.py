@@ -23,8 +23,9 @@ from cluster.core.machine.key_history.deferred import DeferredValues
 from cluster.core.machine.key_history.history import Recorder, restart
 from cluster.core.machine.sessions import Sessions
 from hooks import capture, routing
-from hooks.replicated import failing_keys, key_feeds, settings
+from hooks.replicated import failing_keys, handler_groups, key_feeds, settings
 from hooks.replicated.reports import AUDITED_SINCE
+from pubsub import cap_sweep
 from pubsub.apply import Apply, Run
 from pubsub.consumer_groups import sleeping
 from pubsub.wall_clock import correction_at
@@ -146,6 +147,8 @@ class ApplyContext(Apply):
         # The key prefixes that hooks on keys follow.
         self.fed_prefixes = tuple({feed.prefix for feed in key_feeds.load_all(connection)})
         self.events_removed = failing_keys.hold_unread
+        self.stops_writers = handler_groups.stops_writers
+        self.full_for = cap_sweep.full_for(connection)
 
     @property
     def actor(self) -> str | None:

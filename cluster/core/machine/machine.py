@@ -23,7 +23,15 @@ from typing import Any, Final
 import apsw
 import msgpack
 
-from cluster.core.machine import cluster_entries, idempotency, key_events, kv, kv_table, state
+from cluster.core.machine import (
+    cluster_entries,
+    full_log,
+    idempotency,
+    key_events,
+    kv,
+    kv_table,
+    state,
+)
 from cluster.core.machine.access.fingerprints import Fingerprints
 from cluster.core.machine.access.quotas import run_metered
 from cluster.core.machine.apply_context import ApplyContext
@@ -408,6 +416,8 @@ class Machine:
             run: Run = self._run
             if apply.meta and len(apply.meta) > 5:  # a handler or a job has sent it, so it may loop
                 run = partial(self._loops.run_request, run)
+            elif apply.full_for:
+                run = partial(full_log.run_unless_full, apply, run)
             if key is not None:
                 # Before the gate, which may refuse now what was applied then.
                 known = idempotency.recall_logged(apply, key, client_id, seq, name, args)
@@ -458,18 +468,22 @@ class Machine:
         self._series_calls += len(calls) - 1
         apply, sessions, results = self._apply, self._sessions, Each()
         actor = apply.actor
+        run: Run = self._run
+        is_checked = bool(apply.full_for) and len(apply.meta or ()) <= 5
+        if is_checked:
+            run = partial(full_log.run_unless_full, apply, run)
         if sessions.is_next_seq(client_id, first_seq, actor):
-            if name in _BULK_OPERATIONS and not (apply.quotas and apply.is_metered):
+            if name in _BULK_OPERATIONS and not (is_checked or (apply.quotas and apply.is_metered)):
                 results += _BULK_OPERATIONS[name](apply, calls)
                 self.operations[name][0] += len(results)
             for call in calls[len(results) :]:
-                results.append(self._run(name, call))
+                results.append(run(name, call))
             sessions.record_results(client_id, first_seq, results)
             return results
         for seq, call in enumerate(calls, first_seq):
             result = sessions.lookup(client_id, seq, actor)
             if result is NEW:
-                result = self._run(name, call)
+                result = run(name, call)
                 sessions.record_result(client_id, seq, result)
             else:
                 self.duplicates += 1

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgpack
 
-VERSION: Final = 16
+VERSION: Final = 17
 """The newest entry version that this release supports.
 
 A leader writes a version only once every member supports it. A node stops at an unknown version,

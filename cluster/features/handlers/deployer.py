@@ -246,7 +246,9 @@ class Deployer:
         found = registrations.load(self._node.machine.connection, [handler.name]).get(handler.name)
         if found is None or found.removed:
             return False
-        return not policies.conflicting_keys(handler.policy(), found.policy)
+        own = handler.policy()
+        is_other = policies.is_other_module(own, found.policy)
+        return not is_other and not policies.conflicting_keys(own, found.policy)
 
     def _is_attended(self, handler: HandlerDefinition) -> bool:
         has_workers = partial(worker_hooks.has_workers, self._node.machine.connection)

@@ -229,11 +229,19 @@ def _run_round(apply: ApplyContext, feed: Feed) -> int:
     return size
 
 
-def resync(apply: ApplyContext, handler: Any) -> bool | Rejection:
+def resync(apply: ApplyContext, handler: Any, force: Any = None) -> bool | Rejection:
     """Apply `hook.resync`: begin another pass over all keys of a hook."""
     feeds = _feeds_of(apply.connection, handler)
     if isinstance(feeds, Rejection):
         return feeds
+    doubles = any(feed.reads_old and not feed.has_reset for feed in feeds)
+    if doubles and force is not True and apply.version >= key_feeds.FORCE_SINCE:
+        keys = key_feeds.count_remaining(apply.connection, feeds[0].with_new_pass(apply.revision))
+        detail = (
+            f'"{handler}" reads previous values and has no on_reset, so it would count {keys:,}'
+            " keys twice: add on_reset, or clear its results and use force"
+        )
+        return Rejection("needs_force", detail)
     account = key_events.account_of(apply, feeds[0]) if feeds[0].has_reset else None
     if account is not None and account.refusal(1):  # the results would stay empty
         return Rejection(

@@ -16,6 +16,7 @@ from cluster.core.machine.apply_context import ApplyContext
 from hooks.configuration.definition import group_name
 from hooks.limits import HOOKS_MAX, OWNER_HOOKS_MAX, WORKER_HOOKS_MAX
 from hooks.replicated import (
+    blocked_events,
     deploys,
     handler_groups,
     policies,
@@ -60,7 +61,13 @@ def deploy(
     is_takeover = before is None or before.is_released or before.owner != owner
     if not is_takeover and (refusal := _namesake_refusal(connection, policy)):
         return refusal
-    is_active = _register(apply, node, item, is_rollback=bool(is_rollback) or is_takeover)
+    replaced = None if is_takeover else _active_policy(connection, item.name)
+    is_rollback = is_takeover or (bool(is_rollback) and _may_roll_back(apply, policy))
+    is_active = _register(apply, node, item, is_rollback=is_rollback)
+    if is_active:
+        _record_module(apply, policy, replaced)
+    if is_active and replaced is not None and replaced["version"] != policy["version"]:
+        blocked_events.note_deploy(apply, item.name)
     if before is not None and not is_active and not _has_active_input(connection, policy):
         return False  # the key prefixes belong to the active pattern or prefix
     if load_group(connection, group := group_name(item.name)) is None:  # events wait from now on
@@ -96,6 +103,7 @@ def withdraw(apply: ApplyContext, member: Any, handlers: Any, revision: Any) -> 
         group = load_group(connection, group_name(name))
         if hook is None or group is None or registration.revision > revision:
             continue
+        blocked_events.note_deploy(apply, name)  # a crash, unlike a deploy, is no clean stop
         members = set(group_reads.members_of(connection, group.name))
         if members <= {member}:  # it may still be leaving
             worker_hooks.store(connection, hook._replace(withdrawn_token=group.token))
@@ -143,9 +151,35 @@ def claim_refusal(connection: apsw.Connection, name: str, principal: str) -> Rej
     return None
 
 
+def _active_policy(connection: apsw.Connection, name: str) -> deploys.Policy:
+    return registrations.load(connection, [name])[name].policy
+
+
+def _may_roll_back(apply: ApplyContext, policy: deploys.Policy) -> bool:
+    """Return False for a module that never had the name. The other service may only be down."""
+    name = policy["name"]
+    modules = worker_hooks.modules_of(apply.connection, name)
+    is_other = policies.is_other_module(policy, _active_policy(apply.connection, name))
+    return not (modules and is_other) or policy["defined_in"] in modules
+
+
+def _record_module(
+    apply: ApplyContext, policy: deploys.Policy, replaced: deploys.Policy | None
+) -> None:
+    """Add the module of an active policy to those of its name. A new owner begins a new list."""
+    if apply.version < worker_hooks.MODULES_SINCE:
+        return
+    modules = [policy.get("defined_in")]
+    if replaced is not None:
+        modules += worker_hooks.modules_of(apply.connection, policy["name"])
+        if replaced["version"] != policy["version"]:
+            modules.append(replaced.get("defined_in"))
+    worker_hooks.store_modules(apply.connection, policy["name"], filter(None, modules))
+
+
 def _has_active_input(connection: apsw.Connection, policy: dict[str, Any]) -> bool:
     """Check whether a policy reads the same pattern and keys as the active policy."""
-    active = registrations.load(connection, [policy["name"]])[policy["name"]].policy
+    active = _active_policy(connection, policy["name"])
     return all(policy.get(key) == active.get(key) for key in ("pattern", "keys"))
 
 
@@ -156,7 +190,7 @@ def _namesake_refusal(connection: apsw.Connection, policy: dict[str, Any]) -> Re
     existing hook, the events of that hook would be skipped.
     """
     name = policy["name"]
-    active = registrations.load(connection, [name])[name].policy
+    active = _active_policy(connection, name)
     is_rival = policy["version"] == active["version"] and not _has_active_input(connection, policy)
     if not (is_rival and policies.has_other_source(policy, active)):
         return None

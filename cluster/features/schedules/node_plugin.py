@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import apsw
 
+from cluster.core.machine.full_log import reader_of
 from cluster.core.metrics.registry import Sampled
 from cluster.core.node.metrics.backlogs import Sample
 from cluster.core.node.metrics.groups import label_at
@@ -23,6 +24,7 @@ from cluster.features.schedules.slot_refresh import SlotRefresh
 from hooks import zone_data
 from hooks.schedules import firing, periodic
 from hooks.schedules import state as schedule_state
+from pubsub import cap_sweep
 
 _METRICS: Final = {
     "tremula_schedule_fired_total": Sampled(
@@ -68,11 +70,21 @@ def _install(node: Node) -> None:
     node.checks.append(sync.findings)
 
 
+def _firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
+    """Plan the due schedules, except those whose effects would add to a full log."""
+    full_for = cap_sweep.full_for(connection)
+
+    def must_wait(schedule: schedule_state.ScheduleRow) -> bool:
+        return any(reader_of(full_for, *each) for each in schedule.definition["effects"])
+
+    return firing.firings(connection, wall_ms, must_wait if full_for else None)
+
+
 PLUGIN: Final = NodePlugin(
     access=RULES,
     timers=[
         LeaderTimer("schedule.install", periodic.next_due, True, plan=periodic.plan),
-        LeaderTimer("schedule.fire", schedule_state.next_due, True, plan=firing.firings),
+        LeaderTimer("schedule.fire", schedule_state.next_due, True, plan=_firings),
     ],
     metrics=_METRICS,
     collect=_collect,

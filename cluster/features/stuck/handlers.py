@@ -10,7 +10,7 @@ from cluster.features.stuck import reports
 from cluster.features.stuck.reports import Report
 from cluster.features.stuck.timer_states import position_of
 from hooks.configuration.definition import group_name, handler_of
-from hooks.replicated import callable_hooks, handler_groups, registrations
+from hooks.replicated import callable_hooks, handler_groups, long_waits, registrations
 from hooks.replicated.registrations import Registration
 from pubsub import history
 from pubsub.consumer_groups import sleeping
@@ -84,8 +84,9 @@ def of_calls(connection: apsw.Connection, run_id: int) -> Report | None:
         definition = callable_hooks.find(connection, addressee, topic)
         names = _receivers(connection, addressee) if definition is None else [definition.name]
         for handler in registrations.load(connection, names).values():
-            if report := next(reports.of_handler(_row_of(connection, handler)), None):
-                return report
+            found = reports.of_handler(_row_of(connection, handler))
+            if report := next((each for each in found if each.reason != "failing"), None):
+                return report  # a failing event holds only its own key
     return None
 
 
@@ -125,6 +126,13 @@ def _row_of(connection: apsw.Connection, handler: Registration) -> dict[str, Any
     row = {"handler": handler.name, "state": state, "members": members, "lag": 1, "problem": None}
     row["scope"] = handler.policy.get("scope")
     row["nodes"] = sorted(name.partition("@")[2] for name in names)
+    reported = (long_waits.of_group(connection, name).values() for name in names)
+    stuck = [
+        w for each in reported for waits in each for w in waits if w.reason == long_waits.STUCK
+    ]
+    if stuck and not handler.is_on_demand:
+        keys, oldest = sum(each.keys for each in stuck), min(each.revision or 0 for each in stuck)
+        row["long_waits"] = [{"reason": long_waits.STUCK, "keys": keys, "revision": oldest}]
     if handler.renamed_to is not None:
         row["renamed_to"] = handler.renamed_to
     if handler.worker_hook is not None:

@@ -33,10 +33,10 @@ _IN_STATE: Final = "SELECT id, name FROM jobs WHERE group_id = ?1 AND state = {}
 _SAMPLE: Final = " UNION ALL ".join(
     f"SELECT * FROM ({_IN_STATE.format(state, SAMPLED_MAX)})" for state in (READY, HELD, RUNNING)
 )
-_IDLE_STARTERS: Final = """
-SELECT name FROM competing_groups JOIN consumer_groups AS g ON g.id = group_id
-WHERE name GLOB '*.*-start' AND NOT EXISTS(SELECT 1 FROM group_members WHERE group_id = g.id)
-AND NOT EXISTS(SELECT 1 FROM job_queues WHERE group_id = g.id)
+_STARTERS: Final = """
+SELECT name, dead_held, EXISTS(SELECT 1 FROM group_members WHERE group_id = g.id)
+FROM competing_groups JOIN consumer_groups AS g ON g.id = group_id
+WHERE name GLOB '*.*-start' AND NOT EXISTS(SELECT 1 FROM job_queues WHERE group_id = g.id)
 """
 
 
@@ -50,10 +50,12 @@ def all_reports(connection: apsw.Connection, nodes: Collection[str]) -> Iterator
 
 
 def starter_reports(connection: apsw.Connection, lag: Callable[[str], int]) -> Iterator[Report]:
-    """Yield the workflows with `on` whose events no worker reads. `lag` counts a group's events."""
-    rows: list[Any] = connection.execute(_IDLE_STARTERS).fetchall()
-    for (group,) in rows:
-        if events := lag(group):
+    """Yield the workflows with `on` whose events start no runs. `lag` counts a group's events."""
+    rows: list[Any] = connection.execute(_STARTERS).fetchall()
+    for group, dead_letters, has_members in rows:
+        if dead_letters:
+            yield reports.refused_starts(group, dead_letters)
+        if not has_members and (events := lag(group)):
             yield reports.unstarted_runs(group, events)
 
 
@@ -75,6 +77,8 @@ class StuckJobs:
             yield reports.dead_jobs(self._queue, self._summary["dead"])
         if job_ids := self._not_stopping():
             yield reports.not_stopping(self._queue, job_ids)
+        if job_ids := self._paused_runs():
+            yield reports.paused_runs(self._queue, job_ids)
         if whole := self._of_queue():
             yield whole
         elif self._summary["workers"]:
@@ -82,6 +86,14 @@ class StuckJobs:
 
     def of_waiting_job(self, name: str) -> Report | None:
         return self._of_queue() or self._of_name(name)
+
+    def _paused_runs(self) -> list[int]:
+        rows = self._connection.execute(
+            "SELECT DISTINCT run FROM workflow_pauses CROSS JOIN jobs ON id = run"
+            " WHERE group_id = ? ORDER BY run",
+            (self._group_id,),
+        )
+        return [run_id for (run_id,) in rows]
 
     def _of_queue(self) -> Report | None:
         waiting = self._summary["waiting"]

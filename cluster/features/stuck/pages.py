@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import apsw
 
-from cluster.features.stuck import handlers
+from cluster.features.stuck import handlers, reports
 from cluster.features.stuck.jobs import StuckJobs
 from cluster.features.stuck.reports import Report
 from pubsub.jobs import queues
@@ -33,6 +33,8 @@ def of_job(connection: apsw.Connection, nodes: Collection[str], job_id: int) -> 
     for each in job_ids:  # it grows meanwhile
         if (address := connection.execute(_WAITING_JOB, (each,)).get) is None:
             continue
+        if connection.execute("SELECT 1 FROM workflow_pauses WHERE run = ? LIMIT 1", (each,)).get:
+            return reports.paused_runs(address[0], [each])
         if address not in examined:
             examined.add(address)
             queue, name = address

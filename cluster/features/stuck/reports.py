@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from cluster.core.system.findings import Finding
 from cluster.core.system.terminal import count_of
+from hooks.replicated.long_waits import STUCK
 
 _CHECKS: Final = {"queue": "jobs", "group": "jobs", "handler": "handlers", "schedule": "schedules"}
 _SUBJECTS: Final = {"queue": "queue {}", "group": "group {}", "handler": "{}", "schedule": "{}"}
@@ -54,9 +55,14 @@ def unstarted_runs(group: str, events: int) -> Report:
     detail = f"no worker starts runs for {count_of(events, 'event')}"
     remedy = (
         f'Start its worker, give the renamed workflow group="{group}", or drop the events:'
-        f" cluster group delete {quote(group)}"
+        f" cluster group delete {quote(group)} --force"
     )
     return Report("group", group, "unstarted_runs", events, detail, remedy)
+
+
+def refused_starts(group: str, events: int) -> Report:
+    detail = f"{count_of(events, 'event')} started no run, as with an id that is in use"
+    return Report("group", group, "dead", events, detail, f"cluster dlq list {quote(group)}")
 
 
 def disabled_function(queue: str, name: str, jobs: int, handler: str) -> Report:
@@ -95,6 +101,19 @@ def not_stopping(queue: str, job_ids: list[int]) -> Report:
     return Report("queue", queue, "not_stopping", len(job_ids), detail, remedy)
 
 
+def paused_runs(queue: str, job_ids: list[int]) -> Report:
+    """`job_ids` has all of them, in order."""
+    detail = (
+        f"{count_of(len(job_ids), 'run')} paused instead of timing out, because retention has"
+        f" removed events that a wait may have needed. The first is job {job_ids[0]}"
+    )
+    remedy = (
+        "If its event had come, publish it again. Otherwise let the wait time out:"
+        f" cluster job retry {quote(queue)} {job_ids[0]}"
+    )
+    return Report("queue", queue, "paused_runs", len(job_ids), detail, remedy)
+
+
 def missed_calls(handler: str, runs: list[tuple[str, int]]) -> Report:
     """`runs` has the queue and the job of each caller."""
     queue, job_id = runs[0]
@@ -118,9 +137,22 @@ def of_handler(row: Mapping[str, Any]) -> Iterator[Report]:
     if cause := _handler_cause(row):
         reason, detail, remedy = cause
         yield Report("handler", name, reason, row.get("lag", 0), detail, remedy)
+    for wait in row.get("long_waits", ()):
+        if wait["reason"] == STUCK:
+            yield _failing(name, wait["keys"], wait["revision"])
     if timers := row.get("stuck_timers"):
         remedy = f"cluster hook timers {name} --stuck"
         yield Report("handler", name, "timers", timers, stuck_timers_text(row), remedy)
+
+
+def _failing(name: str, keys: int, revision: int) -> Report:
+    detail = f"events keep failing, and hold {count_of(keys, 'key')} (oldest: event {revision})"
+    remedy = (
+        f"`cluster hook explain {revision}` has the error. Fix its cause, and deploy or run"
+        f" `cluster hook retry {name}`. Or make it a dead letter: cluster hook give-up {name}"
+        f" {revision}"
+    )
+    return Report("handler", name, "failing", keys, detail, remedy)
 
 
 def _handler_cause(row: Mapping[str, Any]) -> tuple[str, str, str] | None:
@@ -129,11 +161,11 @@ def _handler_cause(row: Mapping[str, Any]) -> tuple[str, str, str] | None:
     if row["problem"] or "renamed_to" in row:  # the first has its own report
         return None
     if row["state"] == "removed":
-        remedy = f"Let a node have it again, or: cluster hook forget {name}"
+        remedy = f"Let a node have it again{_or_forget(row)}"
         return "no_function", "no node has it any more", remedy
     if lacks_worker(row):
         detail = f"no worker of {row['owner']} runs it, so its events wait"
-        remedy = f"Start its worker, or remove it and end its calls: cluster hook forget {name}"
+        remedy = f"Start its worker{_or_forget(row)}"
         return "no_worker", detail, remedy
     if row["state"] == "enabled" and not row["members"] and not row.get("on_demand"):
         return "no_worker", "no node runs it", "cluster hook list"
@@ -145,6 +177,17 @@ def _handler_cause(row: Mapping[str, Any]) -> tuple[str, str, str] | None:
         remedy = f"{commands}, or after a restore: cluster backup resume"
         return "paused", "it is paused, so its events wait", remedy
     return None
+
+
+def _or_forget(row: Mapping[str, Any]) -> str:
+    name = row["handler"]
+    if not row.get("lag"):
+        return f", or remove it: cluster hook forget {name}"
+    return (
+        f" until its events are handled. A successor takes them over only if it has"
+        f' renamed_from="{name}" from its first start. To drop them and end its calls:'
+        f" cluster hook forget {name} --force"
+    )
 
 
 def lacks_worker(row: Mapping[str, Any]) -> bool:

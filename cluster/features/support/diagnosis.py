@@ -18,6 +18,7 @@ from cluster.core.system.findings import Finding, Level, format_seconds, not_che
 from cluster.core.system.terminal import count_of
 from cluster.features.stuck import reports
 from hooks.configuration.terms import Scope
+from hooks.replicated.long_waits import STUCK
 from tremula.errors import TremulaError
 
 CLOCK_SKEW_MS_MAX = 2_000
@@ -274,6 +275,8 @@ def result_findings(row: dict[str, Any]) -> Iterator[Finding]:
     if "resync_warning" in row:  # it has its remedy
         yield Finding("handlers", "warning", f"{name}: {row['resync_warning']}")
     for wait in row.get("long_waits", []):
+        if wait["reason"] == STUCK:  # it has a report above
+            continue
         command = f"explain {wait['revision']}" if wait["revision"] else f"info {name}"
         yield Finding(
             "handlers", "warning", f"{name}: {wait['message']}", f"cluster hook {command}"

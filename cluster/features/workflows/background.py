@@ -19,6 +19,7 @@ from cluster.features.workflows import (
     matching,
     origin_table,
     orphans,
+    pauses,
     released_origins,
     table,
 )
@@ -69,6 +70,8 @@ def process_due(apply: ApplyContext, steady_ms: Any) -> int | Rejection:
         (steady_ms, budget),
     ).fetchall()
     for entry in (EntryRow(*row) for row in rows):
+        if pauses.pause_if_unsure(apply, entry):
+            continue
         entry.revision = apply.base_revision if entry.kind == "wait" else None
         # After a long wait, the run's earlier writes no longer count toward the loop limit.
         if apply.wall_ms - entry.started_ms >= NEW_CHAIN_DELAY_MS_MIN:

@@ -18,6 +18,7 @@ from cluster.features.workflows import (
     operations,
     origins,
     orphans,
+    pauses,
     retention,
     retries,
     table,
@@ -168,6 +169,10 @@ class Runs(JobExtension):
         """Check whether a waiting job needs no cleanup, because it has not begun as a run."""
         query = "SELECT 1 FROM workflow_runs WHERE id = ?"
         return not self._apply.connection.execute(query, (job_id,)).get
+
+    def on_woken(self, job_id: int) -> None:
+        """Continue a paused run."""
+        pauses.resume(self._apply, job_id)
 
     def on_forced_retry(self, job_id: int) -> None:
         """Let a dead run repeat its failed steps, even if it has undone the earlier ones."""

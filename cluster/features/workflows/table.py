@@ -114,6 +114,14 @@ CREATE TABLE IF NOT EXISTS workflow_waits(
     PRIMARY KEY(run, number, source)
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS workflow_waits_by_event ON workflow_waits(pattern, key, after);
+CREATE TABLE IF NOT EXISTS workflow_pauses(
+    run INTEGER NOT NULL,
+    number INTEGER NOT NULL,         -- a wait that has lost its timeout (pauses.py)
+    PRIMARY KEY(run, number)
+) STRICT, WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS workflow_pause_ended AFTER DELETE ON workflow_waits BEGIN
+    DELETE FROM workflow_pauses WHERE run = old.run AND number = old.number;
+END;
 CREATE TABLE IF NOT EXISTS workflow_matches(
     revision INTEGER NOT NULL,       -- an event that has not reached all of its waits yet
     pattern TEXT NOT NULL,

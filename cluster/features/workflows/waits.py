@@ -5,8 +5,9 @@ or "signal", name, key, after, searched_to]`, and a sleep has none. `wait` first
 that has already arrived (look_back.py), and otherwise registers the sources. Both happen in one
 apply, so nothing is missed in between.
 
-A *gap* means that retention has removed events which the wait should have seen. A gap after the
-run's last step fails the wait, and an older one only adds a warning.
+A *gap* means that retention has removed events which the wait should have seen. The wait then gets
+a warning, and pauses its run instead of timing out (pauses.py). One without a timeout fails if the
+gap is after the run's last step.
 """
 
 from typing import Any, Final
@@ -15,7 +16,7 @@ import msgpack
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
-from cluster.features.workflows import details, journal, look_back, matching
+from cluster.features.workflows import details, journal, look_back, matching, pauses
 from cluster.features.workflows.details import CallDetails
 from cluster.features.workflows.table import ANY_KEY, SIGNAL_PATTERN, EntryRow, RunRow
 from cluster.features.workflows.wait_index import WaitIndex
@@ -27,7 +28,8 @@ from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import CANCELLED, COMPLETED, FAILED, READY, WAITING
 
-_GAP_WARNING: Final = 'retention has removed events of "{}" from before the previous step'
+_GAP_WARNING: Final = pauses.GAP_WARNING + '"{}" from before the previous step'
+_RECENT_GAP_WARNING: Final = pauses.GAP_WARNING + '"{}" that this wait may have needed'
 
 
 def validate_sources(sources: Any, count_max: int) -> Rejection | None:
@@ -88,14 +90,16 @@ def wait(
 
     # After an operator's retry the entry has a failure, and the gap is accepted.
     gap = None if entry.failures else look_back.find_gap(apply, sources)
-    if gap is not None and look_back.find_gap(apply, sources, _last_step_revision(apply, run)):
+    is_recent = gap and look_back.find_gap(apply, sources, _last_step_revision(apply, run))
+    if is_recent and (timeout_ms is None or apply.version < pauses.SINCE):
         journal.add_failure(apply, entry, matching.GAP_ERROR.format(gap))
         return _save(apply, run, entry, FAILED, call)
 
     _register(apply, entry, sources, timeout_ms)
     response = _save(apply, run, entry, WAITING, call)
     if gap is not None:
-        details.set_detail(apply, run, name, "warning", _GAP_WARNING.format(gap))
+        warning = _RECENT_GAP_WARNING if is_recent else _GAP_WARNING
+        details.set_detail(apply, run, name, "warning", warning.format(gap))
     return response
 
 

@@ -101,6 +101,7 @@ _CLOSEST_CODES: Final = {
     "invalid_key": Code.INVALID_ARGUMENT,
     "limit_exceeded": Code.INVALID_ARGUMENT,
     "vetoed": Code.PERMISSION_DENIED,
+    "log_full": Code.RESOURCE_EXHAUSTED,
     "quota_exceeded": Code.RESOURCE_EXHAUSTED,
     "node_fault": Code.INTERNAL,
     "etcd_off": Code.UNAVAILABLE,

@@ -35,6 +35,7 @@ _BY_KIND: Final = {
     "lock_timeout": HTTPStatus.CONFLICT,
     "job_failed": HTTPStatus.CONFLICT,
     "overloaded": HTTPStatus.TOO_MANY_REQUESTS,
+    "log_full": HTTPStatus.INSUFFICIENT_STORAGE,
     "quota_exceeded": HTTPStatus.TOO_MANY_REQUESTS,
     "disk_full": HTTPStatus.INSUFFICIENT_STORAGE,
     "node_fault": HTTPStatus.INTERNAL_SERVER_ERROR,

@@ -432,6 +432,8 @@ ROUTES: Final = (
           response_type=t.HandlerHistory, parameters=p.LimitQuery, errors="404"),
     Route("POST", "/handlers/{handler}/enable", "hook.enable",
           "-X POST $api/handlers/charge_card/enable", result="changed", errors="404 409 410"),
+    Route("POST", "/handlers/{handler}/retry", "hook.retry",
+          "-X POST $api/handlers/charge_card/retry", errors="404 409"),
     Route("POST", "/handlers/{handler}/call", hook_calls.call_hook,
           '-d 30 "$api/handlers/charge_card/call?key=ann&timeout_ms=20000"',
           description="Call a hook with the body, and return its result. A refusal is 409 with the "

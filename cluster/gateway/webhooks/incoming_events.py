@@ -32,7 +32,7 @@ class Published(NamedTuple):
     """The event of a delivery."""
 
     revision: int
-    record_key: str  # the key that records the delivery
+    record_key: str | None  # the key that records the delivery, if it has an id
     reply: bytes | None  # the reply to an earlier attempt
 
 
@@ -48,9 +48,12 @@ async def publish_once(
 ) -> Published:
     """Publish the event, or return the one that an earlier attempt of the delivery published.
 
-    `delivery_id` identifies the delivery among those to the same `path`. An idempotency `key` is
-    not signed, so it cannot make a delivery new, but another body with the same key is Rejected.
+    `delivery_id` identifies the delivery among those to the same `path`. Without one, each request
+    is a new delivery. Another body with the same idempotency `key` is Rejected.
     """
+    if not delivery_id:
+        found = await client.txn([], [event], timeout=as_duration(timeout_ms))
+        return Published(int(found.results[0]), None, None)
     record_key = _record_key(f"{path} {delivery_id}")
     is_new = [compare(record_key, "exists", "=", False)]
     new, otherwise = [put(record_key, b"", ttl=f"{DEDUPLICATION_MS}ms"), event], [get(record_key)]
@@ -64,8 +67,10 @@ async def publish_once(
         return Published(int(found.results[1]), record_key, None)
     # The record of this delivery, and that of its idempotency key if it has one.
     known, *bound = found.results
-    if known is None or any(each and each.value != body_digest for each in bound):
+    if any(each and each.value != body_digest for each in bound):
         raise Rejected(KEY_REUSED, "this idempotency key was used for a different delivery")
+    if known is None:  # 0.9 has recorded it under another id; the event precedes the key
+        return Published(bound[0].create_revision - 1, None, None)
     reply = known.value[len(_REPLIED) :] if known.value.startswith(_REPLIED) else None
     return Published(known.create_revision + 1, record_key, reply)  # the event follows the key
 
@@ -78,7 +83,6 @@ async def remember_reply(
     client: TrioClient | AsyncioClient, published: Published, reply: bytes, *, timeout_ms: int
 ) -> None:
     """Store a reply for later retries, because the cluster deletes a fetched reply."""
-    value = _REPLIED + reply
-    await client.put(
-        published.record_key, value, ttl=f"{DEDUPLICATION_MS}ms", timeout=as_duration(timeout_ms)
-    )
+    if published.record_key is not None:
+        ttl, timeout = f"{DEDUPLICATION_MS}ms", as_duration(timeout_ms)
+        await client.put(published.record_key, _REPLIED + reply, ttl=ttl, timeout=timeout)

@@ -1,7 +1,8 @@
-"""Keep a redriven key change from overwriting a newer one that the handler has got.
+"""Keep a redriven event from undoing a later one of its key that the handler has got.
 
-Suppose that the event for `k = 1` becomes a dead letter, and the handler then handles `k = 2`. To
-*redrive* (deliver again) the first event would undo the second, so it counts as *superseded*.
+Each event with a key is a *change* of that key. Suppose that "paid" becomes a dead letter, and the
+handler then handles "refunded". To *redrive* (deliver again) the first event would undo the second,
+so it counts as *superseded*.
 
 `record` remembers each change that the handler has handled. `to_report` adds the relevant ones to
 the next *checkpoint*, the write that commits the handler's progress, and the cluster then marks
@@ -16,7 +17,6 @@ from typing import Final
 from hooks.execution.events.partition import Item, KeyQueue
 from hooks.execution.events.states import ItemState
 from pubsub.group_state.failed_changes import SUPERSEDED_ERROR, FailedChange
-from tremula.events.addressing import KEY_CHANGES
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, FailureKind
 
@@ -99,6 +99,6 @@ def _change_of(item: Item) -> HandledChange | None:
     if item.delivery is None or item.failure is not None:
         return None
     event = item.delivery.event
-    if event.topic not in KEY_CHANGES or event.key is None:
+    if event.key is None or item.delivery.is_change:  # a hook on keys has no dead letters
         return None
     return item.revision, event.key, event.revision

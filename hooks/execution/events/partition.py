@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.events.conflict import Conflict
 from hooks.execution.events.guards import Guard, refusal
+from hooks.execution.events.shelf import Shelf
 from hooks.execution.events.states import (
     FINISHED,
     GONE,
@@ -77,6 +78,7 @@ class Item:
     coalesced = 0  # how many earlier events of its key it replaced
     alone = False  # must not be batched again
     is_suspect = False  # it may have killed its workers, so nothing runs beside it
+    crashes = 0  # if it blocks its key: how many attempts in a row have killed their process
     others: tuple[int, ...] = ()  # on the newest event of a batch: the other revisions
     failed_probes = 0  # how often it failed as the probe of a breaker, which uses no attempt
     epoch = 0  # the breaker's epoch when its attempt started
@@ -291,6 +293,7 @@ class PartitionWork(OwnedPartition):
         "queues",
         "reading",
         "scanned",
+        "shelf",
         "skipped_after",
         "unfinished",
         "unreached",
@@ -309,6 +312,7 @@ class PartitionWork(OwnedPartition):
         self.is_reordering = False  # `order_by` changed, and running attempts use the old order
         self.open: dict[int, Item] = {}  # all in-flight events, by revision
         self.queues: dict[str, KeyQueue] = {}  # of the keys with unfinished events
+        self.shelf = Shelf()  # the failing keys that have no queue
         # For a hook on keys: the failed event of each key, until it is checkpointed.
         self.failed_keys: dict[str, Item] = {}
         self.unfinished = 0  # how many of `open` are unfinished
@@ -456,6 +460,13 @@ class PartitionWork(OwnedPartition):
             if not item.retry:
                 self.scanned = min(self.scanned, item.revision - 1)
 
+    def drop_shelf(self) -> None:
+        """Drop the events of the shelf. They will be read again."""
+        if self.shelf.keys:
+            self.scanned = min(self.scanned, self.shelf.oldest() - 1)
+            self.shelf = Shelf()
+            self.drops += 1
+
     def drop_all(self) -> list[Item]:
         """Drop all events. Return the running ones, which the caller must stop."""
         running = [item for item in self.open.values() if item.is_running]
@@ -498,7 +509,7 @@ class PartitionWork(OwnedPartition):
         self.unreached = min(self.unreached, len(self.completed_above))
 
     def discard(self, item: Item) -> None:
-        """Drop an event that waits behind another and is obsolete. It is not read again."""
+        """Drop an event that is obsolete or shelved. The reader does not offer it again."""
         item.queue.events.remove(item)
         item.queue.running -= item.is_running
         self._drop(item)

@@ -32,7 +32,7 @@ from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import key_feeds, passed_calls
-from hooks.replicated.folds import with_fold
+from hooks.replicated.folds import MARKS_ALONE_SINCE, with_fold
 from hooks.replicated.handled_changes import with_changes
 from pubsub import group_reads
 from pubsub.consumer_groups import capacity
@@ -71,6 +71,7 @@ class Checkpoints:
             nursery.start_soon(self._report_failing, lane.placement.group, revisions)
             failing.clear()
             request_lagging(lane.work)
+        lane.work.moves_marks = self._port.entry_version >= MARKS_ALONE_SINCE
         progress, held = lane.progress, lane.work.outcomes.held
         if held.by_key and progress.in_flight is None and now_ms >= held.poll_ms:
             self._release_held(lane, now_ms)

@@ -54,6 +54,7 @@ class Lane:
         self.refusal: str | None = None  # why it could not join
         self.obstacle: str | None = None  # what a deploy waits for before the lane can join
         self.is_over_quota = False  # its last checkpoint exceeded the quota of its worker
+        self.enabled_at: int | None = None  # see `pauses`
         self.long_waits: list[Wait] = []  # as of the last check (`wait_reports`)
         self.is_dropped = False  # being removed; another lane may replace it
         self.yield_reason: str | None = None  # why it leaves the group to other nodes

@@ -38,6 +38,7 @@ from hooks.execution.membership.roster import (
 )
 from hooks.execution.membership.session import RESIDENT_JOINS_MAX, MemberSession
 from hooks.execution.reading.reader import EventReader
+from hooks.execution.work import unblocking
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.limits import HookLimits
@@ -46,7 +47,7 @@ from hooks.replicated import holdings, pauses
 from hooks.routing import view_warning
 from pubsub import group_reads
 from pubsub.consumer_groups.handing_over import REPLACED
-from pubsub.group_state import former_patterns, inheritance, key_rates, worker_losses
+from pubsub.group_state import former_patterns, given_up, inheritance, key_rates, worker_losses
 from pubsub.group_state.failed_changes import of_redrive
 from pubsub.group_state.group_tables import load_group
 from pubsub.history import is_paused
@@ -169,8 +170,10 @@ class Lanes:
         connection, group = self._port.connection, lane.placement.group
         lane.holdings = holdings.load(connection, group, self._session.member)
         lane.status_due_ms = 0
-        if lane.work.scheduler.shaping is not None:
-            lane.work.scheduler.note_enabling(pauses.enabled_at(connection, lane.name))
+        enabled_at = pauses.enabled_at(connection, lane.name)
+        if lane.enabled_at not in (None, enabled_at):
+            unblocking.retry_now(lane.work)
+        lane.enabled_at = enabled_at
         owned = [*lane.holdings.assignments]
         if owned and is_paused(connection):
             owned = [each._replace(paused=True) for each in owned]
@@ -183,11 +186,13 @@ class Lanes:
         if owned:
             lane.work.inherited = inheritance.inherited(connection, group, floor)
         if owned and not lane.is_on_demand:
-            lane.work.suspects = worker_losses.suspects(connection, group, floor)
+            unblocking.resume_suspects(lane.work, worker_losses.suspects(connection, group, floor))
             former = former_patterns.load(connection, group, floor)
             if former != lane.work.selection.former:
                 lane.work.selection.former = former
                 self._reader.add(lane.work)
+        if owned and lane.definition.may_block:
+            unblocking.give_up(lane.work, given_up.revisions(connection, group))
         if feed := self._reader.key_feeds.get(lane.work):
             feed.refresh()
         return lane.work.assign(

@@ -133,13 +133,22 @@ def _standby_reason(handler: HandlerDefinition, active: ActiveConfig) -> str | N
         return f"{policies.name_taken(policy)}; rename the other one"
     has_own_group = handler.scope is Scope.NODE and policy["scope"] == Scope.NODE
     keys = policies.conflicting_keys(own, policy)
-    if has_own_group or not handler.gets_events or not keys:
+    if has_own_group or not handler.gets_events:
         return None
     higher = f"version {registration.version + 1}"
+    if not keys:
+        remedy = f"rename this one, or give it {higher} if the function has moved"
+        return f"{policies.name_taken(policy)}; {remedy}" if is_rival(handler, policy) else None
     remedy = f"it runs once that definition is no longer deployed anywhere, or with {higher}"
     origin = f" in {policy['defined_in']}" if policies.has_other_source(own, policy) else ""
     names = ", ".join(map(shared_name, keys))
     return f"the active definition{origin} differs in {names}; {remedy}"
+
+
+def is_rival(handler: HandlerDefinition, active: Mapping[str, object]) -> bool:
+    """Return whether a function has the name of one in another module."""
+    is_function = handler.type is HandlerType.IN_PROCESS
+    return is_function and policies.is_other_module(handler.policy(), active)
 
 
 def _job_handlers(

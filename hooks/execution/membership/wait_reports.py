@@ -19,6 +19,7 @@ from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerType
 from hooks.execution.membership.lane import Lane
 from hooks.execution.membership.lanes import Lanes
+from hooks.execution.work.folding import request_lagging
 from hooks.execution.work.long_waits import LONG_MS, summarize
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import long_waits
@@ -71,6 +72,8 @@ async def _update(
         lane.long_waits = pause + summarize(
             lane.work, port.monotonic_ms(), old_revision, awaits_shutdown=awaits_shutdown
         )
+        if any(each.reason == long_waits.STUCK for each in lane.long_waits):
+            request_lagging(lane.work)  # or the log's cap keeps all that its filter excludes
         await trio.lowlevel.checkpoint()
 
 

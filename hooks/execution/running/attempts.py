@@ -30,6 +30,7 @@ from hooks.execution.events.partition import Item, PendingRecord
 from hooks.execution.events.states import ItemState, KeyState
 from hooks.execution.running.running_series import RunningSeries
 from hooks.execution.running.slots import Slot, Slots
+from hooks.execution.scheduling import suspects
 from hooks.execution.scheduling.scheduler import Blocked
 from hooks.execution.work import key_hooks
 from hooks.execution.work.handler_work import HandlerWork
@@ -274,6 +275,7 @@ class Attempts:
             work.end(items, outcome, now_ms, port.random(), took_ms)
             key = items[0].queue
             is_retried = key.is_repeating and key.state in (KeyState.RETRY, KeyState.SNOOZE)
+            is_retried = is_retried and not suspects.is_suspended(items[0])
             if is_retried and attempt.handler.hands_over_keys:
                 runner = self._runners[attempt.handler.type]
                 runner.report_wait(attempt, items[0].attempt, key.state.value, key.due_ms - now_ms)

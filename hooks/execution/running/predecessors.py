@@ -143,5 +143,7 @@ def is_done(work: HandlerWork, delivery: Delivery) -> bool | None:
         return item.state is ItemState.FINISHED and not may_have_effects
     if revision <= partition.floor or revision in partition.completed_above:
         return True
+    if revision in partition.shelf.slots:
+        return False
     is_read = revision <= work.position_of(partition)
     return is_read or work.inherited.covers(delivery.order_key, revision)

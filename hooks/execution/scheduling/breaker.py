@@ -31,7 +31,6 @@ class Breaker:
         self.failures = 0  # consecutive failures, including those of probes
         self.is_requested = False  # whether an attempt has requested the last pause
         self.reset_epoch = 0  # the first epoch since the last `reset`
-        self.enabled_at: int | None = None  # see `hooks/replicated/pauses.py`
         self._probing = False
 
     def admits(self, now_ms: int) -> bool:

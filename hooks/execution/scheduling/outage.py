@@ -5,7 +5,9 @@ from itertools import takewhile
 from typing import Final
 from zlib import crc32
 
+from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.events.partition import KeyQueue
+from hooks.execution.scheduling.retry import may_block
 
 PROBE_INTERVAL_MS: Final = 250
 
@@ -31,12 +33,17 @@ class Outage:
         self.failures += 1
         self._admit(key)
 
-    def may_start(self, key: KeyQueue) -> bool:
+    def may_start(self, key: KeyQueue, definition: HandlerDefinition) -> bool:
         """Return whether a key may have its turn. A call always may, because its caller waits."""
         if key is self._probe:
             self._probe = None
             return True
-        return not self.is_on or key.events[0].is_call or self._admit(key)
+        first = key.events[0]
+        if not self.is_on or first.is_call:
+            return True
+        # Its attempts are unlimited, and only the first tells a healthy key from a failing one.
+        is_untried = first.attempt == 1 and may_block(first, definition)
+        return (is_untried and self.unstored < self._keys_max) or self._admit(key)
 
     def is_probe(self, key: KeyQueue) -> bool:
         """Return whether a running key would have to wait for its retry."""

@@ -2,7 +2,8 @@
 
 An ordinary handler retries an event from memory, with a backoff. After the last attempt, its
 `on_failure` decides: the event becomes a dead letter, is skipped, or *blocks* its key and is
-retried further.
+retried further. A Python hook that declares no limit (`holds_keys`) blocks for each event with a
+key, unless the failure is final. After `STUCK_FAILURES` a blocking event is *stuck*, and reported.
 
 A *hook on keys* (`@hook(keys=...)`) normally gives up at the first failure, and reports the event
 as skipped. The cluster then schedules the retries of that key (`work/key_hooks.py`).
@@ -16,15 +17,18 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OnFailure
 from hooks.execution.events.partition import Item
 from hooks.limits import HookLimits
-from tremula.jobs.backoff import Backoff, Retries
-from tremula.runtime.calls.outcomes import Failed
+from tremula.jobs.backoff import HELD_DELAY_MS_MAX, STUCK_FAILURES, Backoff, Retries
+from tremula.runtime.calls.outcomes import Failed, FailureKind
 
 _CONTENT_STATUSES: Final = (400, 409, 413, 415, 422)
 
 
-def policy_of(definition: HandlerDefinition, limits: HookLimits) -> Retries:
+def policy_of(
+    definition: HandlerDefinition, limits: HookLimits, *, is_held: bool = False
+) -> Retries:
     """Return a handler's retry policy on a node with these limits."""
-    standard = Backoff((limits.backoff_first_ms,), max_ms=limits.backoff_ms_max)
+    max_ms = max(limits.backoff_ms_max, HELD_DELAY_MS_MAX if is_held else 0)
+    standard = Backoff((limits.backoff_first_ms,), max_ms=max_ms)
     retries = Retries(1 + definition.retry_count, standard, definition.retry_for_ms)
     settings = definition.settings
     if not isinstance(settings, BackoffSettings):
@@ -78,9 +82,24 @@ def gives_up(
     return retries.is_last(item.attempt, failing_ms)
 
 
-def blocks(definition: HandlerDefinition) -> bool:
-    """Return whether the service keeps retrying an event after its last attempt."""
-    return definition.on_failure is OnFailure.BLOCK and not _is_hook_on_keys(definition)
+def may_block(item: Item, definition: HandlerDefinition) -> bool:
+    """Return whether an unfinished event has no limit on its attempts."""
+    if not definition.may_block or item.is_call or item.delivery is None:
+        return False
+    return not definition.holds_keys or item.delivery.event.key is not None
+
+
+def blocks(item: Item, outcome: Failed, definition: HandlerDefinition) -> bool:
+    """Return whether an event keeps its place after this failure, whatever its attempt."""
+    is_incurable = outcome.final and outcome.kind is not FailureKind.CRASH
+    if outcome.never_blocks or (definition.holds_keys and is_incurable):
+        return False
+    return may_block(item, definition)
+
+
+def is_stuck(item: Item, definition: HandlerDefinition) -> bool:
+    """Return whether an event blocks its key, and has failed often enough to be reported."""
+    return item.attempt > STUCK_FAILURES and may_block(item, definition)
 
 
 def record_failure(item: Item, definition: HandlerDefinition, error: str) -> None:

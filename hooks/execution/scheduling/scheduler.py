@@ -68,16 +68,9 @@ class Scheduler:
         for reason in POLICY_WAITS:
             self.release(reason)
         if has_new_receiver:
-            self._end_pause()
+            self.end_pause()
 
-    def note_enabling(self, revision: int) -> None:
-        """End a pause if the handler was enabled since the last call (see `pauses`)."""
-        if self.shaping is not None and (breaker := self.shaping.breaker) is not None:
-            if breaker.enabled_at not in (None, revision):
-                self._end_pause()
-            breaker.enabled_at = revision
-
-    def _end_pause(self) -> None:
+    def end_pause(self) -> None:
         """Close the breaker, and retry the failed events, which may wait for `Retry-After` too."""
         if self.shaping is not None and self.shaping.breaker is not None:
             self.shaping.breaker.reset()
@@ -403,7 +396,9 @@ class Scheduler:
             self.metrics.throttled += reason is KeyState.THROTTLE
             self.metrics.rate_limited += reason is KeyState.KEY_RATE
             self.delay(key, reason, due_ms)
-        elif (self.outage.failures or self.outage.unstored) and not self.outage.may_start(key):
+        elif (self.outage.failures or self.outage.unstored) and not self.outage.may_start(
+            key, self.definition
+        ):
             self.delay(key, KeyState.OUTAGE)
             if item.attempt > 1:  # an untried key is a better probe
                 self.waiting[KeyState.OUTAGE].move_to_end(key, last=False)

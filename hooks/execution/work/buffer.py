@@ -105,7 +105,8 @@ class Buffer:
 
     def waits(self, partition: PartitionWork) -> bool:
         """Return whether a partition has an event that is unfinished, or may have to run again."""
-        return partition.unfinished > 0 or self._transactions.may_reopen(partition)
+        has_events = partition.unfinished > 0 or bool(partition.shelf.keys)
+        return has_events or self._transactions.may_reopen(partition)
 
     def has_room_for_retry(self) -> bool:
         """Return whether the retry of a failed key fits, even if it has to wait (`key_hooks`)."""

@@ -9,6 +9,7 @@ The cluster stores it in the group's *inherited position*. This module does no I
 """
 
 from collections.abc import Mapping
+from itertools import chain
 from typing import Final
 
 from hooks.execution.events.partition import PartitionWork
@@ -17,6 +18,7 @@ from pubsub.group_state.inheritance import Fold, GroupPosition, slot_of
 from tremula.limits.events import COMPLETIONS_MAX
 
 _LAG_PER_EXCEPTION: Final = 4  # a fold rewrites all exceptions, so many of them make it rarer
+_MANY_EXCEPTIONS: Final = 1_024  # from which a fold avoids listing them
 _JOINING_SHARE: Final = 4  # a partition joins another's fold from this part of the usual count
 
 
@@ -69,13 +71,35 @@ def fold_of(work: HandlerWork, partition: PartitionWork) -> Fold:
     finished = (item.revision for item in work.finished if item.partition is partition)
     newest = max([work.overdue.get(partition, 0), *partition.completed_above, *finished])
     mark = min(newest, work.position_of(partition))
+    if (moved := _mark_without_new_exceptions(work, partition, mark)) is not None:
+        return Fold(partition.number, moved, None)
     unconfirmed = (i for i in partition.open.values() if i.revision <= mark and not i.retry)
     waiting = {item.revision: slot_of(item.key) for item in unconfirmed}
+    waiting |= {each: slot for each, slot in partition.shelf.slots.items() if each <= mark}
     # The later events of a failed key were dropped, and are needed unless its failure commits.
     for key, failed in partition.failed_keys.items():
         dropped = sorted(each for each in failed.dropped or () if each <= mark)
         waiting |= dict.fromkeys(dropped, slot_of(key))
     return Fold(partition.number, mark, waiting)
+
+
+def _mark_without_new_exceptions(
+    work: HandlerWork, partition: PartitionWork, mark: int
+) -> int | None:
+    """Return a lower mark that needs no list, if there are many exceptions and it suffices.
+
+    Otherwise each fold of the healthy keys would rewrite the exceptions of all blocked ones.
+    """
+    stored, folded_to = work.inherited.waiting, partition.folded_to
+    is_current = folded_to == work.inherited.floor_of(partition.number, work.partition_count)
+    if len(stored) < _MANY_EXCEPTIONS or not (work.moves_marks and folded_to and is_current):
+        return None
+    if partition.failed_keys or partition in work.overdue:
+        return None
+    unfinished = chain(partition.open, partition.shelf.slots)
+    mark = min(mark, min(filter(folded_to.__lt__, unfinished), default=mark + 1) - 1)
+    folded = sum(folded_to < each <= mark for each in partition.completed_above)
+    return mark if folded and 2 * folded >= len(partition.completed_above) else None
 
 
 def on_folded(

@@ -20,7 +20,6 @@ or only the newer one. The newest event is never lost, and an older one is never
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import dropwhile
 from typing import Final
 
 from hooks import routing
@@ -30,6 +29,7 @@ from hooks.configuration.terms import OrderBy
 from hooks.execution.events import guards
 from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.events.selection import DecideFilter, Selection
+from hooks.execution.events.skipping import skip_completed
 from hooks.execution.events.states import IDLE, HandlerHold, KeyState
 from hooks.execution.scheduling import series, suspects
 from hooks.execution.scheduling.scheduler import Blocked, Scheduler
@@ -37,6 +37,7 @@ from hooks.execution.transactions.conflicts import Transactions
 from hooks.execution.work import handover
 from hooks.execution.work.buffer import Buffer
 from hooks.execution.work.outcomes import Outcomes
+from hooks.execution.work.shelving import Shelving
 from hooks.limits import HookLimits
 from hooks.ports import Keys
 from pubsub.group_reads import Assignment
@@ -80,6 +81,7 @@ class HandlerWork:
         self.position = 0
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
         self.overdue: dict[PartitionWork, int] = {}  # they must fold up to there (`key_hooks`)
+        self.moves_marks = False  # the cluster accepts folds without a list
         self.running = 0
         self.started_ms = 0  # when its last attempt started
         self.pace = series.Pace()
@@ -93,6 +95,7 @@ class HandlerWork:
             self.scheduler, self.transactions, self.finished, self.pace, limits
         )
         self.buffer = Buffer(self.partitions, self.scheduler, self.transactions, limits, bytes_max)
+        self.shelving = Shelving(self.partitions, self.scheduler, self.buffer)
         self.partition_count = definition.partitions
         self._by_handler = definition.order_by is OrderBy.HANDLER
         self._followed: SharedPosition | None = None
@@ -116,7 +119,8 @@ class HandlerWork:
         self.unfollow()
         self.matched_to = max(self.matched_to, self.position)
         before = self.definition
-        if definition.pattern != before.pattern or definition.filter != before.filter:
+        selects_others = definition.pattern != before.pattern or definition.filter != before.filter
+        if selects_others or (before.may_block and not definition.may_block):
             for partition in self.partitions.values():
                 self._trim(partition)
         self.definition = definition
@@ -264,6 +268,7 @@ class HandlerWork:
             revision <= partition.scanned
             or revision in partition.completed_above
             or revision in partition.open
+            or revision in partition.shelf.slots
             or (revision <= self.inherited.last_revision and self.inherited.covers(key, revision))
         )
 
@@ -287,6 +292,8 @@ class HandlerWork:
                     handover.hold_erased(delivery, partition, self.scheduler)
                 return True
         shaped, key = self.scheduler.shaping, "" if self._by_handler else delivery.order_key
+        if key in partition.shelf.keys:
+            self.shelving.restore(partition, key)
         if delivery.redrives and failure is None:
             failure = self.outcomes.key_changes.check_redrive(delivery, partition.queues.get(key))
         losses = self.suspects.get(delivery.revision) if self.suspects else None
@@ -319,7 +326,11 @@ class HandlerWork:
             self._stopped_at = None
         self.position = max(self.position, revision)
         if self.position < self._last_revision:
-            self._skip_completed()
+            partitions, count = self.partitions.values(), self.partition_count
+            if (
+                target := skip_completed(partitions, count, self.inherited, self.position)
+            ) is not None:
+                self.position, self.matched_to = target, max(self.matched_to, target)
             self.scheduler.batches.backlog_to = self._last_revision
 
     def position_of(self, partition: PartitionWork) -> int:
@@ -336,6 +347,8 @@ class HandlerWork:
     def wake(self, now_ms: int) -> None:
         """End the waits that are over."""
         self.scheduler.wake(now_ms)
+        if self.definition.may_block:
+            self.shelving.update(now_ms)
         if self.scheduler.survivors:
             self._surviving = [*self.scheduler.survivors]
             handover.prune_survivors(self.partitions, self.position, self.scheduler)
@@ -349,7 +362,8 @@ class HandlerWork:
         """Return when the next timer expires that may let an event start, or None."""
         if self._is_full_of_ready_keys and not self.scheduler.turns.events.keys:
             return now_ms  # they may all be waiting now, so nothing else would resume the reading
-        return self.scheduler.due_ms(now_ms)
+        times = (self.scheduler.due_ms(now_ms), self.shelving.due_ms)
+        return min((each for each in times if each is not None), default=None)
 
     def handler_hold(self, now_ms: int) -> HandlerHold | None:
         """Return whether the breaker or the rate limit holds the whole handler, or None."""
@@ -384,8 +398,7 @@ class HandlerWork:
                 self.outcomes.finish([item], now_ms)
                 scheduler.begin_conflict_turns(now_ms)  # a newer call would take the slot and lose
                 continue
-            is_blocking = item.failure is not None and key.is_repeating and not item.defers
-            if is_blocking and not self._refilter(item, now_ms):
+            if key.is_repeating and not self._may_repeat(item, now_ms):
                 continue
             items = scheduler.start(key, blocked)
             if items is None:
@@ -485,17 +498,22 @@ class HandlerWork:
     @property
     def has_events(self) -> bool:
         """Whether any event is in flight."""
-        return bool(self.running) or any(each.open for each in self.partitions.values())
+        partitions = self.partitions.values()
+        return bool(self.running) or any(each.open or each.shelf.keys for each in partitions)
 
     # Private
 
-    def _refilter(self, item: Item, now_ms: int) -> bool:
-        """Evaluate the current filter again for an event that blocks its key.
+    def _may_repeat(self, item: Item, now_ms: int) -> bool:
+        """Return whether an event that has run before gets an attempt now.
 
-        The event is blocked because this filter or an earlier one failed on it. Return whether it
-        gets an attempt now.
+        If it is blocked because a filter has failed on it, the current filter decides.
         """
-        if (delivery := item.read()) is None:
+        if item.failure is not None and item.failure.never_blocks:
+            return True
+        if suspects.is_suspended(item):
+            self.scheduler.delay(item.queue, KeyState.RETRY)
+            return False
+        if item.failure is None or item.defers or (delivery := item.read()) is None:
             return True
         verdict = self.selection.apply_filter(self.definition, delivery, self.metrics)
         if verdict is None:
@@ -547,21 +565,6 @@ class HandlerWork:
             self.position = partition.scanned
         partition.reading = True
 
-    def _skip_completed(self) -> None:
-        """Move past the events that each reading partition has read before, or has inherited."""
-        inherited, count = self.inherited, self.partition_count
-        scanned = {p.number: p.scanned for p in self.partitions.values() if p.reading}
-        marks = (max(read, inherited.floor_of(number, count)) for number, read in scanned.items())
-        target = min(marks, default=0)
-        if target <= self.position:
-            return
-        for revision in dropwhile(self.position.__ge__, inherited.waiting):  # they are in order
-            if revision > min(target, scanned.get(inherited.waiting[revision] % count, target)):
-                target = min(target, revision - 1)
-                break
-        self.position = target
-        self.matched_to = max(self.matched_to, target)
-
     def _stop_reading(self, partition: PartitionWork) -> None:
         partition.scanned = self.position_of(partition)
         partition.skipped_after = INTEGER_MAX
@@ -570,6 +573,7 @@ class HandlerWork:
     def _drop_after(self, partition: PartitionWork, revision: int) -> None:
         """Stop reading a partition, and leave its queued events after a revision in the log."""
         self._stop_reading(partition)
+        partition.drop_shelf()
         for key in list(partition.queues.values()):
             partition.drop_after(key, revision)
             if not key.events:
@@ -578,7 +582,7 @@ class HandlerWork:
 
     def _trim(self, partition: PartitionWork) -> None:
         """Keep only the oldest `partition_events_max` of a partition's unfinished events."""
-        if partition.unfinished > self._limits.partition_events_max:
+        if partition.unfinished > self._limits.partition_events_max or partition.shelf.keys:
             events = sorted(i.revision for key in partition.queues.values() for i in key.events)
             self._drop_after(partition, max(events[: self._limits.partition_events_max], default=0))
 

@@ -26,6 +26,7 @@ KEPT_WAITING_MAX: Final = COMPLETIONS_MAX // 2
 
 def keep_started(partition: PartitionWork, scheduler: Scheduler) -> None:
     """Drop the events that another member may take. The partition must have stopped reading."""
+    partition.drop_shelf()
     free = KEPT_WAITING_MAX
     for key in list(partition.queues.values()):
         kept_to = 0

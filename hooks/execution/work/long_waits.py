@@ -11,9 +11,10 @@ from typing import Final
 
 from hooks.execution.events.partition import KeyQueue, PartitionWork
 from hooks.execution.events.states import KeyState
+from hooks.execution.scheduling import retry
 from hooks.execution.work.folding import to_fold
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.replicated.long_waits import Wait
+from hooks.replicated.long_waits import STUCK, Wait
 
 LONG_MS: Final = 10_000
 STALLED: Final = (
@@ -40,15 +41,24 @@ def summarize(
             is_old = first.revision <= old_revision and (not first.retry or _is_long(key, now_ms))
             if awaits_shutdown and key.running:
                 found["shutdown"].append(first.revision)
+            elif hold is None and retry.is_stuck(first, work.definition):
+                found[STUCK].append(first.revision)
             elif hold is None and first.is_call and work.scheduler.overload.affects(first):
                 found["overload"].append(first.revision)
             elif is_old:
                 found[_reason_of(key, now_ms) or of_ready].append(first.revision)
+        if shelf := partition.shelf.keys:
+            # It counts its keys, because there may be too many to visit.
+            stuck = partition.shelf.stuck
+            found[STUCK] += [partition.shelf.oldest()] * stuck
+            found[KeyState.RETRY] += [partition.shelf.oldest()] * (len(shelf) - stuck)
         if limit := reading_limit(work, partition):
             limits.add(limit)
     if work.finished and work.finished[0].revision <= old_revision and not found:
         found[KeyState.COMMIT] += {i.key: i.revision for i in reversed(work.finished)}.values()
-    waits = [Wait(str(reason), len(each), min(each)) for reason, each in sorted(found.items())]
+    waits = [
+        Wait(str(reason), len(each), min(each)) for reason, each in sorted(found.items()) if each
+    ]
     return waits and waits + [Wait(limit, 0, None) for limit in sorted(limits)]
 
 

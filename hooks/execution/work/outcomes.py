@@ -5,7 +5,8 @@ They are finished, or run again after a retry, a snooze or a conflict. Finished 
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
+from dataclasses import replace
 from typing import Final
 
 from hooks.execution.events import guards
@@ -18,6 +19,8 @@ from hooks.execution.transactions.conflicts import Transactions
 from hooks.execution.work.held import HeldOutcomes, Hold
 from hooks.limits import HookLimits
 from tremula.effects import Effect
+from tremula.jobs.backoff import STUCK_FAILURES
+from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
 from tremula.values.read_sets import CHECK
 
@@ -38,6 +41,7 @@ class Outcomes:
         self.key_changes = KeyChanges()
         self.held = HeldOutcomes(scheduler, transactions.uncommitted, finished)
         self.retry_times = retry.RetryTimes()
+        self.given_up: Container[int] = ()  # the events whose next failure is their last
         self.finished_since_ms: int | None = None
         self.effects_bytes = 0  # the size of the finished events' effects
         self._scheduler = scheduler
@@ -91,14 +95,23 @@ class Outcomes:
         """Retry or give up. A probe of the circuit breaker does not use up an attempt."""
         newest, now_ms = items[-1], self._scheduler.now_ms
         is_probe = is_probe and not retry.blames_event(outcome)
-        retries = retry.policy_of(self._scheduler.definition, self._limits)
+        definition = self._scheduler.definition
+        if len(items) == 1 and newest.revision in self.given_up:
+            outcome = replace(outcome, final=True, never_blocks=True)
+        blocks = retry.blocks(newest, outcome, definition)
+        retries = retry.policy_of(
+            definition, self._limits, is_held=blocks and definition.holds_keys
+        )
         times = None if self._scheduler.outage.is_probe(newest.queue) else self.retry_times
         is_exhausted = not is_probe and retry.gives_up(
-            newest, outcome, self._scheduler.definition, retries, times, now_ms
+            newest, outcome, definition, retries, times, now_ms
         )
-        blocks = retry.blocks(self._scheduler.definition) and not (
-            outcome.never_blocks or newest.is_call
-        )
+        if blocks and len(items) == 1:
+            suspects.count_crash(newest, outcome)
+            if suspects.is_suspended(newest):
+                newest.attempt = max(newest.attempt, STUCK_FAILURES)
+                self._retry(items, INTEGER_MAX, is_probe=False)
+                return
         if len(items) > 1 or blocks or not (outcome.final or is_exhausted):
             planned_ms = retries.backoff.random_delay_ms(newest.attempt, random)
             if outcome.retry_in_ms is not None:
@@ -111,7 +124,7 @@ class Outcomes:
                 return
         if outcome.reads and self._transactions.repeats_failure(items, outcome, took_ms):
             return
-        retry.record_failure(newest, self._scheduler.definition, outcome.error)
+        retry.record_failure(newest, definition, outcome.error)
         self.finish(items, now_ms)
 
     def _succeed(

@@ -392,12 +392,13 @@ def _is_stored_outcome(item: Item) -> bool:
 
 
 def _oldest(partition: PartitionWork) -> list[int]:
-    """Return the revision of the event that holds the floor after the next checkpoint, if any."""
+    """Return the revisions of the events that may hold the floor after the next checkpoint."""
+    shelved = [partition.shelf.oldest()] if partition.shelf.keys else []
     for revision in sorted(partition.open):
         item = partition.open[revision]
         if not item.included and not item.retry:
-            return [revision]
-    return []
+            return [revision, *shelved]
+    return shelved
 
 
 def _is_costly(item: Item) -> bool:

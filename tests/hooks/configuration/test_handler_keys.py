@@ -415,7 +415,7 @@ def defaults() -> dict[str, object]:
     del found["settings"], found["defined_in"], found["has_namesake"], found["runs_on"]
     del found["key_prefixes"], found["after_workers"], found["job_defaults"], found["job_schedules"]
     del found["functions"], found["has_own_concurrency"], found["async_concurrency"]
-    del found["job_former_address"]
+    del found["job_former_address"], found["holds_keys"], found["is_webhook"]
     return found
 
 

@@ -88,11 +88,11 @@ async def test_the_backlog_of_a_removed_function_becomes_dead_letters(
         (later,) = publish(fleet, "y")
         await fleet.until_done("g")
         assert (handled(fleet), dead(fleet)) == ([first, last], [removed])
-        fleet.cluster.do("dlq.redrive", "hook.g", [removed])  # too early, so it fails again
+        fleet.cluster.do("dlq.redrive", "hook.g", [removed], True)  # too early, so it fails again
         await fleet.until_done("g")
         await restart_with(fleet, [group("xy")])
         assert handled(fleet) == [first, last, later]
-        fleet.cluster.do("dlq.redrive", "hook.g", dead(fleet))
+        fleet.cluster.do("dlq.redrive", "hook.g", dead(fleet), True)  # behind later events
         await fleet.until_done("g")
         assert (len(fleet.ended), dead(fleet)) == (4, [])
 

@@ -7,6 +7,7 @@ import pytest
 from cluster.core.machine import operations
 from cluster.core.machine.operations import REGULAR
 from pubsub import group_reads
+from pubsub.consumer_groups import group_control
 from pubsub.group_state.group_tables import truncate_error
 from tests.harness.entries import Driver
 from tremula.limits.events import EFFECT_HOPS_MAX, ERROR_BYTES_MAX, EXECUTED_MAX, SKIPPED_MAX
@@ -282,6 +283,7 @@ def test_failure_on_a_trimmed_event_is_not_reported() -> None:
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     handler = Handler(driver)
+    group_control.protect(driver.machine._apply, "hook.audit", False)
     driver.do("retention.cap", 1, None)
     driver.do("publish", "orders.created", "k", b"")
     driver.do("retention.trim", 100)

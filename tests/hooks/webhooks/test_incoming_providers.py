@@ -47,7 +47,7 @@ def test_any_body_can_be_published(name: str, body: bytes) -> None:
     sender = PROVIDERS[name]
     assert form_as_json(body) is None
     assert sender.event_type({}, body).encode() is not None
-    assert sender.dedup_id({signing.ID: "m"}, body).encode()
+    assert sender.dedup_id({signing.ID: "m", "idempotency-key": "k"}, body).encode()
     assert validate_topic(topic_of("a.>", sender.event_type({}, body), nested=True)) is None
     assert sender.handshake(body) in (None, {"type": 1})
 

@@ -268,7 +268,7 @@ async def test_a_forgotten_hook_costs_nothing_and_others_see_no_values(teams: Te
     reader = await teams.connect(await teams.token("reader", "topics.read:hooks.group.>"))
     async with reader.subscribe(KEY_CHANGED, start="earliest") as events:
         assert "S3CR3T" not in str(await anext(aiter(events)))
-    await admin.hooks.forget(NAME)
+    await admin.hooks.forget(NAME, force=True)
     count = len(teams.cluster.events(KEY_CHANGED))
     await admin.put("shop/a", b"")
     await teams.cluster.sleep(1)

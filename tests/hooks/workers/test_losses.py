@@ -81,11 +81,37 @@ async def test_an_outcome_restarts_the_count(teams: Teams) -> None:
 
 
 @simulated()
-async def test_a_blocking_hook_keeps_trying(teams: Teams) -> None:
-    """Corrected code gets the event."""
+async def test_a_blocking_hook_keeps_the_event(teams: Teams) -> None:
+    """Corrected code gets it."""
     token = await teams.token("shop", *SHOP)
     hook = ONCE | {"on_failure": "block"}
     revision = await teams.order()
-    assert [await lose_worker(teams, token, hook) for _ in range(6)] == [1, 1, 1, 2, 3, 4]
+    assert [await lose_worker(teams, token, hook) for _ in range(5)] == [1, 1, 1, 2, 3]
     await teams.start(token, hook)
+    await teams.cluster.sleep(30)
+    await teams.admin.hooks.retry("shop.pack")
     assert await teams.outcome(revision) == "done"
+
+
+@simulated()
+async def test_by_default_it_holds_its_key_until_a_deploy_or_an_operator(teams: Teams) -> None:
+    """The restart of a killed worker is no deploy. Other keys continue."""
+    token, hook = await teams.token("shop", *SHOP), PACK | {"start": "earliest"}
+    poison = await teams.order("a")
+    for _ in range(5):
+        await lose_worker(teams, token, hook)
+    for ends_wait in ("an operator", "a deploy"):
+        worker = await teams.start(token, hook, handle=hang)
+        await teams.cluster.sleep(30)
+        assert not worker.requests
+        row = await teams.admin.hooks.info("shop.pack")
+        assert [each["reason"] for each in row["stuck"]] == ["failing"]
+        if ends_wait == "an operator":
+            await teams.admin.hooks.retry("shop.pack")
+            await teams.eventually(lambda: worker.requests)  # noqa: B023
+            worker.disconnect()
+        else:
+            worker.drain()
+            await teams.eventually(lambda: worker.has_ended)  # noqa: B023
+    await teams.start(token, hook)
+    assert await teams.outcome(poison) == "done"

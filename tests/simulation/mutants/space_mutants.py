@@ -38,7 +38,7 @@ SPACE_MUTANTS = [
     Mutant(
         edit(
             "a_series_is_not_charged",
-            Machine._run_each, " and not (apply.quotas and apply.is_metered)", "",
+            Machine._run_each, " or (apply.quotas and apply.is_metered)", "",
         ),
         f"{MISCHARGED}|caches and fast paths", pinned=QUOTAS,
     ),

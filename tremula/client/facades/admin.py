@@ -22,6 +22,8 @@ class HooksFacade(Facade[Hooks]):
     trigger = SharedMethod(Hooks.trigger)
     enable = SharedMethod(Hooks.enable)
     disable = SharedMethod(Hooks.disable)
+    retry = SharedMethod(Hooks.retry)
+    give_up = SharedMethod(Hooks.give_up)
     forget = SharedMethod(Hooks.forget)
     release = SharedMethod(Hooks.release)
     resync = SharedMethod(Hooks.resync)

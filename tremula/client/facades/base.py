@@ -173,12 +173,18 @@ class ConsumerFacade[D: DeliveryFacade](ProcessBoundFacade[Consumer]):
         self._auto_ack = auto_ack
         self._last: D | None = None
         self._arrivals: CrossThreadBuffer[Delivery] = CrossThreadBuffer(portal, lambda: target)
+        target._recall = self._arrivals.take_all
 
     def _ack_last(self) -> None:
         """Ack the previous delivery unless it is settled."""
         last, self._last = self._last, None
         if last is not None and self._auto_ack:
             last.ack_nowait()
+
+    def _note_end(self, error: BaseException | None) -> None:
+        """Pass on the exception that has ended the program's loop, before closing."""
+        if error is not None:
+            self._portal.call_soon(lambda: self._target._note_end(error))
 
     def _pop(self) -> D | None:
         """Return the next buffered delivery that is still valid. Invalid ones are redelivered."""

@@ -388,7 +388,14 @@ class CrossThreadBuffer[T]:
 
     def pop(self) -> T | None:
         """Return the next buffered item, or None."""
-        return self._items.popleft() if self._items else None
+        try:
+            return self._items.popleft()
+        except IndexError:  # `take_all` runs in the other thread
+            return None
+
+    def take_all(self) -> list[T]:
+        """Remove the buffered items. Each goes either here or to `pop`."""
+        return [*iter(self.pop, None)]
 
     @property
     def is_empty(self) -> bool:

@@ -361,6 +361,14 @@ class Explanation(TypedDict):
     handlers: list[HandlerStage]
 
 
+class BlockingFailure(TypedDict):
+    """A failed event that is being retried. Later events of its key wait for it."""
+
+    revision: int
+    failures: int
+    error: str | None
+
+
 class HandlerOutcome(TypedDict):
     """The outcome of an event for a handler."""
 
@@ -368,6 +376,7 @@ class HandlerOutcome(TypedDict):
     revision: int
     state: Annotated[str, Doc("Such as `done`, `dead_letter`, `skipped`, `no_match` or `pending`.")]
     because: str | None
+    failure: NotRequired[Annotated[BlockingFailure, Doc("Only from the node that retries it.")]]
 
 
 @closed

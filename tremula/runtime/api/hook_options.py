@@ -22,7 +22,7 @@ class HookOptions(TypedDict, total=False):
     priority: Priority | int | None  # which handler starts first; of numbers, the lowest
 
     timeout: Duration | None  # the time limit of one attempt; default "5s"
-    max_attempts: int | None  # the number of attempts; default 4
+    max_attempts: int | None  # the number of attempts; default 4, or no limit with a key
     retry_for: Duration | None  # instead of `max_attempts`: retry for this long, such as "1h"
     backoff: Duration | Sequence[Duration] | None  # the delays between attempts; the last repeats
     backoff_max: Duration | None  # `backoff` doubles up to this, with jitter

@@ -10,8 +10,10 @@ Each `Handler` carries its hook's *declaration*: the dictionary of options to se
 If the hook is invalid, that field has a string with the reason instead, for the worker to report.
 """
 
+import sys
 from collections.abc import Collection, Iterable, Mapping
 from fnmatch import fnmatchcase
+from pathlib import PurePath
 from types import ModuleType
 from typing import Any
 
@@ -117,10 +119,19 @@ def _declare(name: str, module: str, options: Mapping[str, object]) -> dict[str,
     for option in options:
         if option not in (*known, "pattern", "functions"):
             return f"{option}: @hook has no such option{did_you_mean(option, known)}"
-    declaration = {**options, "name": name, "defined_in": module}
+    declaration = {**options, "name": name, "defined_in": _own_name(module)}
     for option, value in declaration.items():
         try:
             pack(value)
         except TypeError, ValueError, OverflowError:
             return f"{option}: this {type(value).__name__} is not a valid value"
     return declaration
+
+
+def _own_name(module: str) -> str:
+    """Return the name under which a module would be imported, so that two scripts differ."""
+    main = sys.modules.get(module) if module in ("__main__", "__mp_main__") else None
+    if spec := getattr(main, "__spec__", None):
+        return str(spec.name)
+    path = getattr(main, "__file__", None)
+    return module if path is None else PurePath(path).stem

@@ -32,6 +32,7 @@ from hooks.conditions.condition import load_warning
 from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
 from hooks.configuration.sections import HooksConfig
 from hooks.control.long_waits import failing_events
+from hooks.control.rivals import rival_hooks
 from hooks.control.waiters import Waiters
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
@@ -191,6 +192,9 @@ class HookPort:
             text = f"{each.handler}: event {each.revision} has failed {each.failures} times"
             error = None if each.error is None else each.error.splitlines()[-1]
             yield Finding("handlers", "warning", QuotingDetail.of(text, error), each.remedy)
+        for name, standby, is_move in rival_hooks(self.runtime.service):
+            text = QuotingDetail.of(f"{name}: the hook of a worker is {standby}", None)
+            yield Finding("handlers", "warning" if is_move else "problem", text)
 
     @property
     def in_flight(self) -> int:
@@ -410,6 +414,10 @@ class HookPort:
 
     def monotonic_ms(self) -> int:
         return int(trio.current_time() * 1000) + self.skipped_ms
+
+    @property
+    def entry_version(self) -> int:
+        return self._replica.machine.entry_version
 
     def elapsed_ms(self) -> int:
         return self._replica.machine.elapsed_ms

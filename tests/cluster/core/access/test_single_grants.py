@@ -87,7 +87,7 @@ TASKS = {
     "groups.use:g topics.read:orders.>": "group create g orders.> --from earliest;"
     " group consume g --count 1; group describe g; group pause g; group resume g;"
     " group seek g earliest; event replay g --from 1 --wait; dlq list g; dlq export g;"
-    " group delete g",
+    " group delete g --force",
     "jobs.submit:new": "job submit new send 1",
     "jobs.read:mail": "job list mail; job show mail {dead}; dlq list mail; dlq export mail;"
     " dlq list mail --by-error; dlq show mail {dead}; hook story {dead}",

@@ -66,7 +66,7 @@ def test_a_forgotten_group_that_holds_back_retention_is_named(pattern: str) -> N
     ((text, remedy),) = groups.findings()
     assert text.startswith("group forgotten: 3 events wait")
     assert text.endswith(f"it has no consumer; retention of {pattern} waits for it")
-    assert remedy.endswith("cluster group delete forgotten")
+    assert remedy.endswith("cluster group delete forgotten --force")
 
 
 def test_events_trimmed_unread_are_reported_for_a_day() -> None:

@@ -275,12 +275,14 @@ async def test_a_group_that_loses_events_to_the_cap_is_reported_once(
 ) -> None:
     """The loss is reported once, not for every slice."""
     node = Node()
-    node.driver.do("group.define", "g", "t", 1, "earliest", 1)
+    policy = {"name": "h", "pattern": "t", "version": 1, "partitions": 1, "scope": "cluster"}
+    node.driver.do("hook.register", "n1", [[{**policy, "type": "shell"}, False, None]])  # disabled
+    node.driver.do("group.define", "hook.h", "t", 1, "earliest", 1)
     for _ in range(20):
         node.driver.do("publish", "t", None, b"x")
     node.driver.do("retention.cap", 5, None)
     await run_timers(node, 3)
-    assert node.lost == [["g"]]
+    assert node.lost == [["hook.h"]]
     assert "retention.trim" in node.names()
 
 

@@ -8,6 +8,7 @@ import pytest
 from cluster.core.machine import operations
 from cluster.core.machine.weights import weigh
 from cluster.core.raft.proposals import Proposals
+from cluster.features.stuck.jobs import all_reports
 from cluster.features.workflows import journal, lifecycle, node_plugin, signals
 from cluster.features.workflows.wait_index import WaitIndex
 from tests.cluster.features.erasure.stored_secret import SECRET, VALUE, erase, tables_with_secret
@@ -124,6 +125,36 @@ def test_a_gap_in_the_log_fails_the_wait_until_a_retry() -> None:
     driver.do("job.retry", "q", [run.id])
     run.claim()
     assert run.wait("paid", "k")[1] == "waiting"
+
+
+@pytest.mark.parametrize("has_later_step", [False, True])
+@pytest.mark.parametrize("ending", ["timed_out", "completed"])
+def test_a_wait_with_a_gap_pauses_instead_of_timing_out(has_later_step: bool, ending: str) -> None:
+    """It is reported until an operator continues the run, or the event is published again."""
+    run = Worker(driver := Driver())
+    driver.do("publish", "paid", "k", b"")
+    driver.do("retention.set", "paid", 1_000, None, None)
+    driver.wall_ms += 3_600_000
+    for _ in range(3):
+        driver.do("retention.trim", 100)
+    if has_later_step:
+        run.step("remind")
+    run.wait("paid", "k", 1_000)
+    run.settle()
+    driver.wall_ms += 2_000
+    drain(driver)
+
+    def outcome() -> tuple[str, bool]:
+        reports = str([*all_reports(driver.connection, [])])
+        return select(driver, "state FROM workflow_entries WHERE kind = 'wait'"), "pause" in reports
+
+    assert outcome() == ("waiting", True)
+    if ending == "timed_out":
+        driver.do("job.retry", "q", [run.id])
+    else:
+        driver.do("publish", "paid", "k", b"")
+    drain(driver)
+    assert (outcome(), run.state) == ((ending, False), "ready")
 
 
 @pytest.mark.parametrize("version", [14, 15])

@@ -77,7 +77,13 @@ def test_a_run_over_http(live: LiveGateway) -> None:
     first, second = (api("POST", "/queues/orders/runs", start) for _ in range(2))
     job = first.json["id"]
     assert (first.status, second.status, second.json["id"]) == (201, 200, job)
-    assert live.client.start_workflow("orders/fulfil", id="a/1").id == job
+    assert live.client.start_workflow("orders/fulfil", "7", id="a/1").id == job
+    reused = api("POST", "/queues/orders/runs", {**start, "input": "8"})
+    assert (reused.status, reused.json["code"]) == (409, "job_exists")
+    assert (
+        api("POST", "/queues/orders/runs", {**start, "input": "8", "if_exists": "return"}).status
+        == 200
+    )
     reserve, ship, _ = wait_for_decision(live, job)["entries"]
     assert (reserve["attempts"], reserve["result"]) == (2, '"7"')
     children = api("GET", f"{url}/children/{ship['number']}?limit=2").json
@@ -110,7 +116,9 @@ def test_a_run_on_the_command_line(live: LiveGateway) -> None:
     assert "NAME/ID" in workflow("show", "b").err
     assert "expected JSON" in workflow("start", "fulfil", "{oops").err
     job = json.loads(workflow("start", "fulfil", '{"n": 1}', "--id", "b", "--json").out)["id"]
-    assert "already exists" in workflow("start", "fulfil", "--id", "b").out
+    assert "already exists" in workflow("start", "fulfil", '{"n":1.0}', "--id", "b").out
+    assert f"job {job} has this id" in workflow("start", "fulfil", "--id", "b").err
+    assert "already exists" in workflow("start", "fulfil", "--id", "b", "--if-exists", "return").out
     wait_for_decision(live, job)
     assert f"{job}\tfulfil\twaiting" in workflow("list").out
     shown = workflow("show", "fulfil/b", "--children", "2").out

@@ -165,6 +165,18 @@ async def test_two_shops_with_equal_bodies_are_two_events(tmp_path: Path) -> Non
     ]
 
 
+@pytest.mark.parametrize(("keys", "count"), [("", 3), ("abc", 3), ("aba", 2)])
+async def test_only_an_idempotency_key_merges_requests_of_an_hmac_sender(
+    tmp_path: Path, keys: str, count: int
+) -> None:
+    """A door is opened, closed and opened."""
+    async with sender_of("hmac", tmp_path) as sender:
+        for number, state in enumerate(("open", "closed", "open")):
+            headers = {"idempotency-key": keys[number]} if keys else {}
+            assert (await sender.post(f'{{"door": "{state}"}}', headers)).status_code == 204
+        assert len(await sender.events()) == count
+
+
 async def test_url_checks_are_acknowledged_and_not_published(tmp_path: Path) -> None:
     """Slack's certificate check needs no signature, and Discord's ping gets a content type."""
     async with sender_of("slack", tmp_path) as sender:

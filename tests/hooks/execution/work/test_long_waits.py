@@ -91,7 +91,7 @@ async def test_the_limit_that_stops_the_reader_is_named(autojump_clock: MockCloc
         revisions = [fleet.cluster.put("retry/") for _ in range(10)]
         await trio.sleep(16)
         (row,) = list_handlers(node.service, {})
-        assert [each["reason"] for each in row["long_waits"]] == ["retry", "partition_events_max"]
+        assert [each["reason"] for each in row["long_waits"]] == ["stuck", "partition_events_max"]
         unread = to_delivery(write_event(revisions[-1], "retry/"))
         assert "partition_events_max" in str(in_flight_state(node.service.works[0], unread, 0))
 

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Unpack
 from tremula.client.api.events.subscription import Start
 from tremula.client.api.jobs.options import HookSource, HookWorking
 from tremula.client.api.requesting import Requesting, TimeoutOptions, join_pages, wait_for
-from tremula.errors import TremulaError
+from tremula.errors import Forbidden, Rejected, Timeout, TremulaError
 
 PENDING: Final = "pending"
 
@@ -39,16 +39,37 @@ class Handled(NamedTuple):
         return self.state == "done"
 
 
+def describe_failure(failure: Details) -> str:
+    """Describe the field `failure` of `hooks.wait`."""
+    error = f": {failure['error']}" if failure.get("error") else ""
+    return f"attempt {failure['failures']} at event {failure['revision']} has failed{error}"
+
+
 class RunningHooks(Requesting):
     """The client's methods that run hooks in its own program, and wait for a handler."""
 
     async def wait_handled(
         self, handler: str, revision: int, **wait: Unpack[TimeoutOptions]
     ) -> Handled:
-        """Wait until a handler has finished with an event, with any outcome. Raises Timeout."""
-        response = await wait_for(
-            self, "hooks.wait", [handler, revision], lambda found: found["state"] != PENDING, wait
-        )
+        """Wait until a handler has finished with an event, with any outcome.
+
+        Raises Timeout, which has the handler's error if the connected node is retrying the key.
+        """
+        response: Details = {}
+
+        def is_finished(found: Details) -> bool:
+            nonlocal response
+            response = found
+            return bool(found["state"] != PENDING)
+
+        try:
+            await wait_for(self, "hooks.wait", [handler, revision], is_finished, wait)
+        except Timeout as error:
+            with suppress(TremulaError):  # the last poll may have ended without a response
+                response = await self.request("hooks.wait", [handler, revision, 1], timeout="1s")
+            if failure := response.get("failure"):
+                error._awaited, error._state = f'handler "{handler}"', describe_failure(failure)
+            raise
         return Handled(handler, revision, response["state"], response["because"])
 
     @asynccontextmanager
@@ -132,9 +153,39 @@ class Hooks:
         args = [name, reason]
         return bool(await self._requesting.request("hook.disable", args, **wait))
 
-    async def forget(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
-        """Delete the position and dead letters of a handler that no node or worker has."""
+    async def retry(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
+        """End the backoff of a handler's failed events, so that they run now."""
+        await self._requesting.request("hook.retry", [name], **wait)
+
+    async def give_up(self, name: str, revision: int, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Make an event that holds its key a dead letter, so that the later ones continue.
+
+        If it has not failed yet, that happens when it does. Return False if the handler has
+        finished it, or does not get it.
+        """
+        return bool(await self._requesting.request("hook.give_up", [name, revision], **wait))
+
+    async def forget(
+        self, name: str, *, force: bool = False, **wait: Unpack[TimeoutOptions]
+    ) -> None:
+        """Delete the position and dead letters of a handler that no node or worker has.
+
+        Raises Rejected("needs_force") if events wait for it, and no successor has taken them over.
+        """
+        if not force:
+            await self._refuse_if_events_wait(name, wait)
         await self._requesting.request("hook.forget", [name], **wait)
+
+    async def _refuse_if_events_wait(self, name: str, wait: TimeoutOptions) -> None:
+        try:
+            found = await self.info(name, **wait)
+        except Forbidden:
+            detail = f'events may wait for "{name}": counting them needs `observe`, or use force'
+            raise Rejected("needs_force", detail) from None
+        is_in_use = found["members"] or not (found["removed"] or "owner" in found)
+        if found["lag"] and not (is_in_use or found["queue"] or "renamed_to" in found):
+            detail = f'"{name}" has not handled {found["lag"]:,} of its events'
+            raise Rejected("needs_force", f"{detail}: let it run again, or drop them with force")
 
     async def release(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
         """End a worker's ownership of a handler, which keeps its position in the log.
@@ -144,12 +195,15 @@ class Hooks:
         """
         return bool(await self._requesting.request("hook.release", [name], **wait))
 
-    async def resync(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
+    async def resync(
+        self, name: str, *, force: bool = False, **wait: Unpack[TimeoutOptions]
+    ) -> None:
         """Run the `on_reset` of a hook on keys, and send it all keys again as new ones.
 
-        It logs a warning if the hook reads `old` and has no `on_reset`. `info` shows the progress.
+        A hook that reads `old` and has no `on_reset` would count each key twice, so this raises
+        Rejected("needs_force") unless `force` is set. `info` shows the progress.
         """
-        await self._requesting.request("hook.resync", [name], **wait)
+        await self._requesting.request("hook.resync", [name, True] if force else [name], **wait)
         with suppress(TremulaError):  # the resync has begun, and the nodes log the warning too
             for warning in (await self.info(name, **wait)).get("warnings", ()):
                 logging.getLogger("tremula").warning("%s: %s", name, warning)

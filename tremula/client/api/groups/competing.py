@@ -51,7 +51,7 @@ from tremula.groups.cursor import Verdict
 from tremula.groups.lease import LeasedEvents, QueuedVerdict, as_verdicts
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
-from tremula.limits.events import FETCH_EVENTS_MAX, LEASE_MS_MIN
+from tremula.limits.events import LEASE_MS_MIN
 from tremula.values.units import as_duration
 
 FETCH_BYTES_MAX: Final = 1024 * 1024
@@ -61,18 +61,6 @@ FETCH_RESPONSE_MARGIN_MS: Final = 5_000
 """Additional time allowed for the response."""
 BACKOFF_S: Final = 0.1
 PREFETCH: Final = 128
-
-
-def leased_events(prefetch: int | None, settings: dict[str, Any]) -> LeasedEvents[Waiter]:
-    """Create the lease tracker of a member from the group's `settings`.
-
-    Without `prefetch`, a member that keeps up may grow to half of the group's in-flight limit.
-    """
-    return LeasedEvents(
-        min(prefetch or PREFETCH, FETCH_EVENTS_MAX),
-        int(settings["lease_ms"]) * 0.001,
-        grows_to=0 if prefetch else min(int(settings["max_in_flight"]) // 2, FETCH_EVENTS_MAX),
-    )
 
 
 def _retained_revisions(items: list[Any]) -> list[int]:
@@ -122,6 +110,12 @@ class CompetingIntake:
         self._fetching = False
         self._draining = True
         self._work.set()
+
+    def demand(self) -> None:
+        """Do nothing: a worker for jobs fetches for its free slots."""
+
+    def fail_delivered(self, error: str) -> None:
+        """Do nothing: a worker for jobs reports each attempt."""
 
     def invalidate(self) -> None:
         """Drop all deliveries, because the session is lost. Queued settlements are still sent."""

@@ -28,7 +28,8 @@ from tremula.client.connection.call import RETRY_WINDOW_REASONS, is_permanent
 from tremula.client.connection.connector import log
 from tremula.errors import Closed, Fenced, Malformed, OutcomeUnknown, RetryRefused, TremulaError
 from tremula.lazy_imports import trio
-from tremula.limits.events import RENEWED_MEMBERS_MAX
+from tremula.limits.events import ERROR_BYTES_MAX, RENEWED_MEMBERS_MAX
+from tremula.values.encoding import keep_tail
 from tremula.values.units import Duration, as_duration
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ class Consumer:
         self._intake: Intake | None = None
         self._warnings: ConsumerWarnings | None = None  # a job worker has its own
         self._last: Delivery | None = None
+        self._recall: Callable[[], list[Delivery]] = list  # a facade has a buffer of its own
         self._waited_after: Delivery | None = None  # `_last`, when the program last had to wait
         self._lease = MemberLease(0.0)
         self._set_ttl(in_ms("ttl", ttl) or MEMBER_TTL_MS)
@@ -127,14 +129,23 @@ class Consumer:
             if self._ended is not None:
                 raise self._ended
             self._waited_after = self._last
+            if self._intake is not None:
+                self._intake.demand()
             await self._wait_for_change()
 
     async def __aenter__(self) -> Consumer:
         self._start()
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._note_end(error)
         await self.aclose()
+
+    def _note_end(self, error: BaseException | None) -> None:
+        """A cancellation or an interrupt says nothing about the event that the program has."""
+        if isinstance(error, Exception) and self._intake is not None and not self._closed:
+            text = f"{type(error).__name__}: {error}"
+            self._intake.fail_delivered(keep_tail(text, ERROR_BYTES_MAX))
 
     def next_nowait(self) -> Delivery | None:
         """Return the next buffered delivery, or None, without acking anything. Hot path."""
@@ -313,16 +324,17 @@ class Consumer:
 
     def _make_intake(self, settings: dict[str, Any]) -> Intake:
         # Imported here, because commands that consume nothing should not pay for them.
-        from tremula.client.api.groups.competing import CompetingIntake, leased_events
         from tremula.client.api.groups.consumer_warnings import ConsumerWarnings
+        from tremula.client.api.groups.paced import PacedIntake
         from tremula.client.api.groups.partitioned import PartitionedIntake
 
         self._warnings = ConsumerWarnings(self._requesting, self.group)
         self._warnings.record_losses(settings.get("lost", 0))
         if settings.get("mode") == COMPETING:
             self._checks_name = False  # each event still goes to one consumer
-            leased = leased_events(self._prefetch, settings["settings"])
-            return CompetingIntake(self._requesting, self, leased)
+            return PacedIntake(
+                self._requesting, self, settings["settings"], self._prefetch, self._recall
+            )
         if any(each["member"] == self.member for each in settings.get("members", [])):
             self._checks_name = False
             self._warnings.report_shared_name(self.member)

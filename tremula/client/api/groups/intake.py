@@ -50,6 +50,12 @@ class Intake(Protocol):
     def stop_fetching(self) -> None:
         """Stop requesting events. Deliveries in flight can still be settled."""
 
+    def demand(self) -> None:
+        """Note that the program waits for a delivery."""
+
+    def fail_delivered(self, error: str) -> None:
+        """Count an attempt of the events that the program has, because its loop has raised."""
+
     def invalidate(self) -> None:
         """Invalidate all deliveries in flight, because the session is lost."""
 

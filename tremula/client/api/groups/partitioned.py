@@ -131,6 +131,12 @@ class PartitionedIntake:
         self._draining = True
         self._work.set()
 
+    def demand(self) -> None:
+        """Do nothing: the node streams the events."""
+
+    def fail_delivered(self, error: str) -> None:
+        """Do nothing: a partition's next owner continues at the same event."""
+
     def invalidate(self) -> None:
         """Release all partitions, because the member's session is lost."""
         self.stop_fetching()

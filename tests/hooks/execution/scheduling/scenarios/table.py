@@ -1,5 +1,7 @@
 """The scenarios, small enough to run in about a second each."""
 
+from dataclasses import replace
+
 from tests.hooks.execution.scheduling.scenarios.run import FOREVER, Scenario, Stream
 
 HOUR = {"retry_for": "1h"}
@@ -51,6 +53,22 @@ WAITING_KEYS = [
         [Stream("failing", 1, failures=FOREVER, size=900_000), HEALTHY],
         {"backoff": ["10s"], **HOUR},
         idle_hooks=39,
+    ),
+]
+
+# Without options, a failed event holds its key until it succeeds.
+HELD_KEYS = [
+    Scenario("held keys", 60, [FAILING, HEALTHY]),
+    Scenario(
+        "later events behind held keys",
+        20,
+        [Stream("down", 40, down_s=3), Stream("later", 40, start_s=4, like="down")],
+    ),
+    Scenario(
+        "more held keys than the buffer has room for",
+        12,
+        [Stream("failing", 3_000, work_s=0, failures=FOREVER), replace(HEALTHY, start_s=5)],
+        idle_hooks=63,  # its share is 2,048 events
     ),
 ]
 
@@ -257,4 +275,4 @@ MIXES = [
     ),
 ]
 
-SCENARIOS = [*WAITING_KEYS, *RETRIES, *CALLS, *CONFLICTS, *MIXES]
+SCENARIOS = [*WAITING_KEYS, *HELD_KEYS, *RETRIES, *CALLS, *CONFLICTS, *MIXES]

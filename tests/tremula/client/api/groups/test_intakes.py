@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from tremula.client.api.groups.competing import CompetingIntake, leased_events
+from tremula.client.api.groups.competing import CompetingIntake
 from tremula.client.api.groups.delivery import Delivery
 from tremula.client.api.groups.partitioned import UNCONFIRMED_MAX, PartitionedIntake
 from tremula.client.api.requesting import Requesting
@@ -14,6 +14,7 @@ from tremula.client.connection.dispatcher import Dispatcher
 from tremula.effects import put
 from tremula.errors import Malformed, Rejected, TremulaError
 from tremula.groups.assignment import ASSIGNED
+from tremula.groups.lease import LeasedEvents
 
 MORE = 50
 
@@ -138,7 +139,7 @@ class _fetching:
 
     def __init__(self, cluster: Cluster) -> None:
         requesting = cast("Requesting", cluster)
-        leased = leased_events(128, {"lease_ms": 10_000, "max_in_flight": 1_000})
+        leased = LeasedEvents[Any](128, 10.0, grows_to=500)
         self._intake = CompetingIntake(requesting, cluster, leased)  # type: ignore[arg-type]
         self._nursery = trio.open_nursery()
 
