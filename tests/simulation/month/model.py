@@ -47,13 +47,15 @@ SCHEDULE: Final = "report"
 JITTER: Final = "12h"
 
 
-def run(seed: int, operations: Sequence[str] = OPERATIONS, days: int = DAYS) -> None:
-    """Run one seed, with these methods of `Model`."""
+def run(
+    seed: int, operations: Sequence[str] = OPERATIONS, days: int = DAYS, kind: Any = None
+) -> None:
+    """Run one seed, with these methods of `Model` or of its subclass `kind`."""
     simulated = SimulatedCluster(seed, nodes=1)
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
-            await Model(cluster, client, Random(seed)).play(operations, days)
+            await (kind or Model)(cluster, client, Random(seed)).play(operations, days)
 
     try:
         simulated.run(scenario, loop="trio", within_s=3_000)
@@ -380,7 +382,9 @@ class Model:
             self._cluster.spawn(self._new_name("hooks"), self._hook_worker.serve)
         for queue, functions in self._shop.jobs(release).items():
             self._programs.append(self._new_name(queue + "-"))
-            self._cluster.spawn(self._programs[-1], partial(_work, queue, functions, self._stop))
+            self._cluster.spawn(
+                self._programs[-1], partial(serve_queue, queue, functions, self._stop)
+            )
         await self._cluster.sleep(SETTLE_S)
 
     async def _stop_hook_worker(self) -> None:
@@ -401,7 +405,7 @@ class Model:
 
     async def _forget(self, name: str) -> None:
         assert f"cluster hook forget {name}" in str(await self._reports())
-        await self._client.hooks.forget(name)
+        await self._client.hooks.forget(name, force=True)
 
     async def _dead_order(self) -> str:
         self._shop.broken.add(f"o{next(self._numbers) + 1}")
@@ -424,5 +428,8 @@ class Model:
         return self._receiver.accepted
 
 
-async def _work(queue: str, functions: list[Any], stop: trio.Event, client: TrioClient) -> None:
+async def serve_queue(
+    queue: str, functions: list[Any], stop: trio.Event, client: TrioClient
+) -> None:
+    """Run a worker for jobs."""
     await work(client, queue, functions, stop, {"concurrency": 4})
