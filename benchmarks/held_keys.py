@@ -36,7 +36,7 @@ async def handle(client: TrioClient, prefix: str, keys: int) -> float:
         numbers = range(start, min(keys, start + BATCH))
         await client.batch([publish("orders", bytes(100), key=f"{prefix}{n}") for n in numbers])
     last = await client.batch([publish("orders", b"", key=f"last{n}") for n in range(LAST_KEYS)])
-    for revision in last:
+    for revision in range(last.first_revision, last.first_revision + last.number):
         await client.wait_handled("ship", revision, timeout="10m")
     return time.monotonic() - began
 

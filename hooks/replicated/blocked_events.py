@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import msgpack
 
-from hooks.configuration.terms import OnFailure
 from hooks.replicated import handler_groups, pauses, registrations
 from pubsub import group_reads
 from pubsub.apply import Apply
@@ -39,16 +38,14 @@ def retry(apply: Apply, handler: Any) -> bool | Rejection:
 
 
 def give_up(apply: Apply, handler: Any, revision: Any) -> bool | Rejection:
-    """Apply `hook.give_up`: let a blocking event become a dead letter."""
+    """Apply `hook.give_up`: end the retries of an event."""
     groups = _groups_of(apply, handler)
     if isinstance(groups, Rejection):
         return groups
-    policy = registrations.load(apply.connection, [handler])[handler].policy
-    if not policy.get("holds_keys") and policy.get("on_failure") != OnFailure.BLOCK:
-        return malformed(f'handler: "{handler}" limits its retries, so no event blocks its key')
-    event = apply.event_at(revision) if is_count(revision, 1) else None
-    if event is None:
-        return Rejection("unknown_event", "the log has no event with this revision")
+    if not is_count(revision, 1):
+        return malformed("revision: expected a positive integer")
+    if (event := apply.event_at(revision)) is None:
+        return False
     delivery, is_unfinished = to_delivery(event), False
     for group in groups:
         is_own = is_addressed_to(apply.connection, event, group.name)

@@ -15,6 +15,7 @@ import apsw
 
 from pubsub import chains
 from pubsub.apply import Apply
+from pubsub.consumer_groups.later_events import LaterEvents
 from pubsub.group_state import (
     dead_letter_copies,
     failed_changes,
@@ -144,7 +145,7 @@ class _Changes:
         """Return the change of a dead letter, if it is tracked or superseded.
 
         Consumers do not report what they have handled, nor do older entries. Their dead letters
-        are compared with the store instead.
+        are compared with the store instead, or with the log.
         """
         connection, key = self._apply.connection, event.key
         if self._apply.version < failed_changes.SINCE or key is None:
@@ -153,7 +154,21 @@ class _Changes:
         if change is None and event.topic in KEY_CHANGES and self._has_newer_change(key, event):
             change = FailedChange(key, event.revision, is_superseded=True)
             failed_changes.store(connection, self._group.id, revision, change)
+        elif change is None and self._is_untracked_event_of_handler(event):
+            is_superseded = self._later_events.supersede(event)
+            change = FailedChange(key, event.revision, is_superseded is not False)
+            if is_superseded is not None:  # a doubt must not select it for a purge
+                failed_changes.store(connection, self._group.id, revision, change)
         return change
+
+    def _is_untracked_event_of_handler(self, event: Event) -> bool:
+        is_handler = self._group.name.startswith("hook.")
+        is_due = self._apply.version >= failed_changes.ALL_TOPICS_SINCE
+        return is_handler and is_due and event.topic not in KEY_CHANGES
+
+    @cached_property
+    def _later_events(self) -> LaterEvents:
+        return LaterEvents(self._apply, self._group)
 
     def _has_newer_change(self, key: str, event: Event) -> bool:
         """Check whether the key's last change is newer, is for the group, and has not failed."""

@@ -44,6 +44,6 @@ class PacedEvents[W](LeasedEvents[W]):
         return lease
 
     def unsettled(self) -> list[tuple[int, EventsLease, int]]:
-        """Return the token, the lease and the revision of each event."""
+        """Return the token, the lease and the revision of each event, in the order of delivery."""
         leases = self._leases.items()
         return [(token, lease, each) for token, lease in leases for each in lease.revisions]

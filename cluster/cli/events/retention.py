@@ -81,8 +81,8 @@ async def _cap(
 ) -> None:
     """Limit the size of the whole log. This replaces both limits of an earlier cap.
 
-    The cap also removes events that groups have not read. A hooks.system.retention_capped event
-    then names those groups.
+    It removes the oldest events that no hook or protected group needs. If needed ones fill it,
+    further ones are refused.
     """
     if off == (max_events is not None or max_bytes is not None):
         raise typer.BadParameter("specify --max-events or --max-bytes, or else --off")

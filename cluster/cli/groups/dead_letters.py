@@ -224,7 +224,8 @@ async def _redrive(
     if missed := sorted(set(left) - set(superseded)):
         raise Failure(
             f"{len(missed)} of {len(wanted)} not redriven: {_abbreviate(missed)}",
-            hint="They do not exist, or retention removed their events. See `cluster dlq list`.",
+            hint="They do not exist, or retention removed their events. See `cluster dlq list`."
+            " One from before release 0.10 needs --force if its key may have had later events.",
         )
 
 

@@ -157,10 +157,11 @@ def _active_policy(connection: apsw.Connection, name: str) -> deploys.Policy:
 
 def _may_roll_back(apply: ApplyContext, policy: deploys.Policy) -> bool:
     """Return False for a module that never had the name. The other service may only be down."""
+    if apply.version < worker_hooks.MODULES_SINCE:
+        return True
     name = policy["name"]
-    modules = worker_hooks.modules_of(apply.connection, name)
     is_other = policies.is_other_module(policy, _active_policy(apply.connection, name))
-    return not (modules and is_other) or policy["defined_in"] in modules
+    return not is_other or policy["defined_in"] in worker_hooks.modules_of(apply.connection, name)
 
 
 def _record_module(

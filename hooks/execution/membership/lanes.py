@@ -191,7 +191,7 @@ class Lanes:
             if former != lane.work.selection.former:
                 lane.work.selection.former = former
                 self._reader.add(lane.work)
-        if owned and lane.definition.may_block:
+        if owned and lane.definition.keys is None:
             unblocking.give_up(lane.work, given_up.revisions(connection, group))
         if feed := self._reader.key_feeds.get(lane.work):
             feed.refresh()

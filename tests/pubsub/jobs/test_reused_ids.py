@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
 from tests.harness.entries import Driver
 from tremula import Run, job, open_client, start_workflow, workflow
@@ -80,3 +81,17 @@ def test_a_run_from_before_the_upgrade_counts_as_repeated() -> None:
 def _operation(item: str) -> list[Any]:
     name, arguments = start_workflow(order, item, id="7").to_wire()
     return [name, *arguments]
+
+
+class Tags(BaseModel):
+    """An input with a set."""
+
+    ids: set[int]
+
+
+@pytest.mark.parametrize("kind", [set, lambda ids: Tags(ids=ids)], ids=["set", "model"])
+def test_the_order_of_a_set_makes_no_other_input(client: Any, kind: Any) -> None:
+    """These numbers collide, so a set has them in the order of insertion."""
+    assert (
+        len({client.start_workflow(order, kind(each), id="7").id for each in ([0, 8], [8, 0])}) == 1
+    )

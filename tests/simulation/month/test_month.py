@@ -45,7 +45,7 @@ MUTANTS = [
         ("two_modules_share_a_name", roster.is_rival,
          "is_function and", "False and", "add_namesake", "are lost"),
         ("a_namesake_takes_over", ownership._may_roll_back,
-         "not (modules and is_other)", "True", "add_namesake", "are lost"),
+         "not is_other", "True", "add_namesake", "are lost"),
         ("the_cap_removes_needed_events", needs._Reader.needs,
          "revision <= self.floor", "True", "reach_cap", "are lost"),
     )

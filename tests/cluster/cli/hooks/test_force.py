@@ -66,4 +66,5 @@ def test_an_operator_sees_a_held_key_and_frees_it(endpoint: str) -> None:
         assert run_at(endpoint, "hook", "retry", "ship").code == 0
         given_up = run_at(endpoint, "hook", "give-up", "ship", str(held), "--json")
         assert (given_up.code, given_up.json["dead_letters"]) == (0, [held])
-        assert "has finished" in run_at(endpoint, "hook", "give-up", "ship", str(held)).err
+        again = run_at(endpoint, "hook", "give-up", "ship", str(held), "999999")
+        assert f"has finished, or does not get: {held}, 999999" in " ".join(again.err.split())

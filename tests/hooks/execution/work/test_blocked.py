@@ -10,7 +10,7 @@ import pytest
 from cluster.features.support.diagnosis import handler_findings
 from hooks.execution.work import folding
 from tremula import GiveUp, HookContext, hook, publish
-from tremula.errors import Rejected, Timeout
+from tremula.errors import Timeout
 from tremula.testing import Cluster, FakeCluster, SimulatedCluster
 
 pytestmark = pytest.mark.slow
@@ -84,7 +84,9 @@ def test_it_is_reported_and_retried_on_request() -> None:
     orders.play(scenario, nodes=3)
 
 
-@pytest.mark.parametrize("options", [{}, {"on_failure": "block"}, {"batch_max": 4}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{}, {"on_failure": "block"}, {"batch_max": 4}, {"retry_for": "1h"}], ids=str
+)
 def test_an_operator_gives_it_up(options: dict[str, Any]) -> None:
     """It gets no further attempt, keeps its error, and cannot undo the later event."""
     orders = Orders(**options)
@@ -128,9 +130,7 @@ def test_other_failures_become_dead_letters(
     async def scenario(cluster: Cluster, client: Any) -> None:
         revision = await client.publish("orders", payload, key=key)
         assert (await client.wait_handled("h", revision)).state == "dead_letter"
-        if options:
-            with pytest.raises(Rejected, match="limits its retries"):
-                await client.hooks.give_up("h", revision)
+        assert not await client.hooks.give_up("h", revision)
 
     orders.play(scenario)
     assert orders.attempts[payload] == attempts

@@ -143,7 +143,9 @@ class Consumer:
 
     def _note_end(self, error: BaseException | None) -> None:
         """A cancellation or an interrupt says nothing about the event that the program has."""
-        if isinstance(error, Exception) and self._intake is not None and not self._closed:
+        is_failed_exit = isinstance(error, SystemExit) and error.code not in (None, 0)
+        has_failed = is_failed_exit or isinstance(error, Exception)
+        if has_failed and self._intake is not None and not self._closed:
             text = f"{type(error).__name__}: {error}"
             self._intake.fail_delivered(keep_tail(text, ERROR_BYTES_MAX))
 

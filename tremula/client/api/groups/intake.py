@@ -54,7 +54,7 @@ class Intake(Protocol):
         """Note that the program waits for a delivery."""
 
     def fail_delivered(self, error: str) -> None:
-        """Count an attempt of the events that the program has, because its loop has raised."""
+        """Count an attempt of the event that the program got last, because its loop has raised."""
 
     def invalidate(self) -> None:
         """Invalidate all deliveries in flight, because the session is lost."""

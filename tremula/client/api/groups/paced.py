@@ -46,7 +46,8 @@ class PacedIntake(CompetingIntake):
 
     def fail_delivered(self, error: str) -> None:
         self._give_back()
-        for token, lease, revision in self._paced.unsettled():
+        # A program that collects events had accepted the earlier ones. They return when it leaves.
+        for token, lease, revision in self._paced.unsettled()[-1:]:
             item = [revision, token, "nack", [None, error]]
             self._paced.settle(lease, (item, None, None), trio.current_time())
 

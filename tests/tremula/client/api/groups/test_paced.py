@@ -1,6 +1,7 @@
 """A competing group charges only the event that the program had, and shares its backlog."""
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -121,3 +122,21 @@ def test_an_event_that_ends_the_loop_counts_its_deliveries(
     assert (dead["attempts"], dead["error"]) == (5, "ValueError: it has no amount")
     assert set(seen.values()) == {1}
     assert seen.keys() == {*HEALTHY, b"last"}
+
+
+def test_an_exit_counts_only_for_the_last_event_of_a_batch(endpoint: str) -> None:
+    """The program had collected healthy ones before it."""
+    with open_client(endpoint) as client:
+        group = client.group("g")
+        group.create("t", mode="competing", max_deliveries=1)
+        client.batch([publish("t", each) for each in HEALTHY[:9]])
+        poison = client.publish("t", POISON)
+
+        def collect() -> None:
+            with group.consume(auto_ack=False) as deliveries:
+                next(each for each in deliveries if each.event.payload == POISON)
+                sys.exit("it has no amount")
+
+        with pytest.raises(SystemExit):
+            collect()
+        assert [each["revision"] for each in group.dead_letters()] == [poison]
