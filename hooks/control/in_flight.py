@@ -8,7 +8,7 @@ read and not yet committed. This module does no I/O.
 from math import ceil
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.control.long_waits import describe_limit
+from hooks.control.long_waits import describe_limit, last_error
 from hooks.control.stage import InFlight, Stage
 from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.events.shelf import ShelvedKey
@@ -67,6 +67,8 @@ def in_flight_state(
     if partition is None or item is None:
         return None
     stage, because, due_ms = _stage(work, partition, item, now_ms, predecessor)
+    if item.queue.state is KeyState.RETRY and item.failures:
+        because = f"{because}: {last_error(item)}"
     if item.queue.state is KeyState.RETRY and (pause := _describe_pause(work, now_ms)):
         because = f"{because}; {pause}"
     if item.conflict is not None and item.conflict.count:
@@ -82,7 +84,7 @@ def in_flight_state(
 
 def _shelved_state(key: ShelvedKey, revision: int, now_ms: int) -> InFlight:
     first = key.revisions[0]
-    stage, because = Stage.RETRYING, f"attempt {key.attempt - 1} failed"
+    stage, because = Stage.RETRYING, f"attempt {key.attempt - 1} failed: see `cluster hook history`"
     if revision != first:
         stage, because = Stage.QUEUED, f"event {first} of the same key comes first"
     elif key.attempt == 1:

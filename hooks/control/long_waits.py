@@ -12,7 +12,8 @@ from hooks.execution.events.states import HandlerHold, KeyState
 from hooks.execution.scheduling import retry, suspects
 from hooks.execution.service import HookService
 from hooks.replicated import long_waits
-from hooks.replicated.long_waits import STUCK, Wait
+from hooks.replicated.long_waits import Wait
+from tremula.jobs.backoff import STUCK
 from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
 
@@ -106,7 +107,7 @@ def failing_events(service: HookService) -> Iterator[FailingEvent]:
             continue
         name, revision = work.definition.name, worst.revision
         errors = (past.error for past in service.history.of(name) if revision in past.revisions)
-        error = next(filter(None, errors), None) or _last_error(worst)
+        error = next(filter(None, errors), None) or last_error(worst)
         remedy = f"cluster hook history {name}"
         if is_stuck and suspects.is_suspended(worst):
             remedy += "; it kills its process, so it waits for a deploy or `cluster hook retry`"
@@ -126,12 +127,12 @@ def failure_before(service: HookService, name: str, delivery: Delivery) -> dict[
         partition = work.partitions.get(work.definition.partition_of(delivery.order_key))
         item = None if partition is None else partition.open.get(delivery.revision)
         first = item.queue.events[0] if item and item.queue.events else None
-        if first is not None and (error := _last_error(first)):
+        if first is not None and (error := last_error(first)):
             return {"revision": first.revision, "failures": _count_failures(first), "error": error}
     return None
 
 
-def _last_error(item: Item) -> str | None:
+def last_error(item: Item) -> str | None:
     """Return it without its traceback."""
     return item.failures[-1].error.partition("\n")[0] if item.failures else None
 

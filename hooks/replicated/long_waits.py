@@ -16,7 +16,6 @@ from tremula.values.rejection import Rejection
 
 OPERATION: Final = "hook.long_waits"
 PAUSES_SINCE: Final = 16  # entry version
-STUCK: Final = "stuck"  # the reason of keys whose event keeps failing, and has no limit
 GROUPS_MAX: Final = 256  # in one operation
 
 SCHEMA: Final = """

@@ -149,9 +149,14 @@ def groups(r: Recorder) -> None:
     r.ids["replay"] = r.http("POST /groups/billing/replays", replay)["id"]
     r.http("GET /replays")
     r.http("DELETE /replays/{replay}")
-    for command in ("skip billing {held}", "pause ledger", "resume ledger", "seek ledger latest"):
+    for command in (
+        "skip billing {held}",
+        "pause ledger",
+        "resume ledger",
+        "seek ledger latest --force",
+    ):
         r.cli(f"group {command}")
-    r.cli("group delete ledger")
+    r.cli("group delete ledger --force")
     r.http("PUT /groups/spare", {"pattern": "orders.>"})
     r.http("POST /groups/spare/pause")
     r.http("POST /groups/spare/resume")
@@ -261,7 +266,7 @@ def webhooks(r: Recorder) -> None:
     r.http("POST /webhooks/ep_shop/recover", {"since_ms": 0})
     for action in ("test", "rotate", "disable", "enable"):
         r.http(f"POST /webhooks/ep_shop/{action}")
-    r.cli("webhook delete ep_shop")
+    r.cli("webhook delete ep_shop --force")
     definition = {"url": f"http://127.0.0.1:{r.http_port}/hook", "pattern": "press.>"}
     r.http("POST /webhooks", {"definition": definition, "options": {"name": "press"}})
     r.http("DELETE /webhooks/ep_press")

@@ -74,6 +74,15 @@ type = "shell"
 command = ["false"]
 max_attempts = 1
 """
+DISABLED: Final = """
+[[hooks.handlers]]
+name = "disabled"
+pattern = "hooks.>"
+start = "earliest"
+enabled = false
+type = "shell"
+command = ["true"]
+"""
 ON_KEYS: Final = """
 [[hooks.handlers]]
 name = "on-keys"
@@ -166,6 +175,7 @@ def settings(folder: Path, node: str, version: int, hold_ms: int | None, more: s
     text = (
         SETTINGS.format(module="tests.system_events.recording_handler")
         + FAILS
+        + DISABLED
         + ON_KEYS
         + CALLED
         + REPORTS
@@ -315,13 +325,13 @@ class EventScenario:
         return leader
 
     async def _retention(self) -> None:
-        """Cap retention so that a stalled group loses events, then replay one event."""
-        await self.client.group("stalled").create(">", start="earliest")
+        """Cap retention so that a disabled handler loses events, then replay one event."""
+        await self.client.group("stalled").create(">", start="earliest", protected=False)
         await self.read()
         await self.client.request("retention.cap", [self.newest - CAPPED])
         event = await self.until("hooks.system.retention_capped")
         await self.client.request("retention.cap", [None])
-        assert payload(event)["groups"] == ["stalled"]
+        assert payload(event)["groups"] == ["hook.disabled"]
         last = self.newest
         await self.client.request("replay.start", ["stalled", last, last])
         await self.until("hooks.group.event_replayed")

@@ -75,13 +75,14 @@ async def test_a_node_waits_until_the_upgrade_to_0_9_is_confirmed(tmp_path: Path
         assert "this node holds entry version 15" in cluster.nodes["a"].log()
         cluster.nodes["a"].environment = {}
         await cluster.nodes["a"].start()
-        await cluster.until_logged("a", "held back by b, c: run `cluster upgrade confirm`")
+        await cluster.until_logged("a", "held back by b, c: remove cluster.hold_entry_version")
         with suppress(TremulaError):
             await client.request("leader.transfer", ["a"])
         await client.put("meanwhile", b"1")
         assert (await client.status())["entry_version"] == SERVED_MIN - 1
         assert await cluster.status("a") is None
-        await client.request("upgrade.confirm")
+        for label in "bc":
+            await restart(cluster, label, {key: held[key] for key in held.keys() - HOLD})
         await cluster.ready("a")
         await restart(cluster, "a", HOLD)  # a hold that was left in the file has no effect
         await cluster.until_converged()
@@ -114,14 +115,15 @@ async def test_a_founder_does_not_serve_a_cluster_that_others_have_formed_with_a
     }
     cluster.initial_members = "bc"
     await founder.start()
-    async with cluster, cluster.client("b") as client:
+    async with cluster:
         assert await founder.wait_for_exit() != 0
         assert "formed this cluster with entry version 15" in founder.log()
         await founder.start()
         await cluster.until_logged("a", "held back by b, c")
-        await client.request("upgrade.confirm")
         for label in "bc":
-            await restart(cluster, label, {})  # only nodes of one release compare their rows
+            await cluster.stop(label)
+            cluster.nodes[label].environment = {}  # only nodes of one release compare their rows
+        await cluster.start("b", "c")
         await cluster.until_converged()
         await cluster.until_rows_agree()
 

@@ -74,6 +74,7 @@ HOOK_DELAY_MS_FIRST: Final = 100
 HOOK_DELAY_MS_MAX: Final = 10_000
 HOOK_RETRIES: Final = Retries(4, Backoff((HOOK_DELAY_MS_FIRST,), max_ms=HOOK_DELAY_MS_MAX))
 HELD_DELAY_MS_MAX: Final = 600_000  # for an event that holds its key by default
+STUCK: Final = "stuck"  # the reason of the wait of keys whose event keeps failing without a limit
 STUCK_FAILURES: Final = HOOK_RETRIES.max_attempts  # from which such an event is reported
 JOB_RETRIES: Final = Retries(5, Backoff(DEFAULT_DELAYS_MS, is_default=True))
 

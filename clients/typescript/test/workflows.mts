@@ -15,7 +15,7 @@ test("a Python workflow is started, signalled and awaited, and its children run 
   });
   const [id, large] = ["../4 2?%", 2n ** 60n + 1n];
   const run = await client.startWorkflow("orders", "ship", ["a", large], { id });
-  const again = await client.startWorkflow("orders", "ship", [], { id });
+  const again = await client.startWorkflow("orders", "ship", ["a", large], { id });
   assert.deepEqual([run.isNew, again.isNew, again.id], [true, false, run.id]);
   await (await client.findRun("orders", "ship", id)).signal("approve", "ann");
   assert.deepEqual(await run.wait(), [id, "ann", { label: "a" }, { label: large }]);

@@ -54,8 +54,8 @@ def version_problem(core: Core) -> str | None:
     text = f"its state has entry version {versions.agreed}, and this release needs {SERVED_MIN}"
     if holders := core.outdated_holders():
         return (
-            f"{text}, which is held back by {', '.join(holders)}: run `cluster upgrade confirm` on "
-            f"a node of release {OLDEST_PEER}, or remove cluster.hold_entry_version and restart"
+            f"{text}, which is held back by {', '.join(holders)}: remove "
+            "cluster.hold_entry_version there and restart"
         )
     if core.leader is None:
         return f"{text}: waiting for a majority that runs release {OLDEST_PEER} or later"

@@ -17,6 +17,7 @@ from pubsub.consumer_groups import sleeping
 from pubsub.group_state import group_settings
 from pubsub.group_state.group_tables import load_group
 from pubsub.group_state.heirs import heirs_of
+from tremula.jobs.backoff import STUCK
 from tremula.jobs.validation import QUEUE_PREFIX
 
 CALLS_EXAMINED_MAX: Final = 100  # of one handler; a position passes the oldest first
@@ -127,12 +128,10 @@ def _row_of(connection: apsw.Connection, handler: Registration) -> dict[str, Any
     row["scope"] = handler.policy.get("scope")
     row["nodes"] = sorted(name.partition("@")[2] for name in names)
     reported = (long_waits.of_group(connection, name).values() for name in names)
-    stuck = [
-        w for each in reported for waits in each for w in waits if w.reason == long_waits.STUCK
-    ]
+    stuck = [w for each in reported for waits in each for w in waits if w.reason == STUCK]
     if stuck and not handler.is_on_demand:
         keys, oldest = sum(each.keys for each in stuck), min(each.revision or 0 for each in stuck)
-        row["long_waits"] = [{"reason": long_waits.STUCK, "keys": keys, "revision": oldest}]
+        row["long_waits"] = [{"reason": STUCK, "keys": keys, "revision": oldest}]
     if handler.renamed_to is not None:
         row["renamed_to"] = handler.renamed_to
     if handler.worker_hook is not None:

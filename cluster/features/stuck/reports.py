@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from cluster.core.system.findings import Finding
 from cluster.core.system.terminal import count_of
-from hooks.replicated.long_waits import STUCK
+from tremula.jobs.backoff import STUCK
 
 _CHECKS: Final = {"queue": "jobs", "group": "jobs", "handler": "handlers", "schedule": "schedules"}
 _SUBJECTS: Final = {"queue": "queue {}", "group": "group {}", "handler": "{}", "schedule": "{}"}

@@ -18,8 +18,8 @@ from cluster.core.system.findings import Finding, Level, format_seconds, not_che
 from cluster.core.system.terminal import count_of
 from cluster.features.stuck import reports
 from hooks.configuration.terms import Scope
-from hooks.replicated.long_waits import STUCK
 from tremula.errors import TremulaError
+from tremula.jobs.backoff import STUCK
 
 CLOCK_SKEW_MS_MAX = 2_000
 LAG_ENTRIES_MAX = 10_000

@@ -25,6 +25,7 @@ from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import long_waits
 from hooks.replicated.long_waits import Wait
 from pubsub.log import revision_at_or_after
+from tremula.jobs.backoff import STUCK
 
 CHECK_MS: Final = 5_000
 _CHECKS_PER_REFRESH: Final = 12  # of the counts
@@ -72,7 +73,7 @@ async def _update(
         lane.long_waits = pause + summarize(
             lane.work, port.monotonic_ms(), old_revision, awaits_shutdown=awaits_shutdown
         )
-        if any(each.reason == long_waits.STUCK for each in lane.long_waits):
+        if any(each.reason == STUCK for each in lane.long_waits):
             request_lagging(lane.work)  # or the log's cap keeps all that its filter excludes
         await trio.lowlevel.checkpoint()
 

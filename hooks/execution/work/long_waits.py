@@ -14,7 +14,8 @@ from hooks.execution.events.states import KeyState
 from hooks.execution.scheduling import retry
 from hooks.execution.work.folding import to_fold
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.replicated.long_waits import STUCK, Wait
+from hooks.replicated.long_waits import Wait
+from tremula.jobs.backoff import STUCK
 
 LONG_MS: Final = 10_000
 STALLED: Final = (

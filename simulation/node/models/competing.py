@@ -8,6 +8,7 @@ for each with `group.settle`: `ack`, `nack` (failed), `later` (not counted as a 
 or `extend` for a longer lease. A *unit* is the effects that commit with one event.
 """
 
+from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
@@ -40,6 +41,7 @@ class CompetingModel:
         self._options = options
         self._pending: dict[int, Pending] = {}  # by revision, in the order of the log
         self._dead: list[int] = []
+        self._suspects: set[int] = set()  # lost with others, and now delivered alone
         self._leases = JobLeases()
         self._is_paused = False
 
@@ -55,6 +57,7 @@ class CompetingModel:
             elif step.name == "group.remove":
                 self._leases.clear()
                 self._dead.clear()
+                self._suspects.clear()
             elif step.name == "group.settle":
                 self._settle(step)
             elif step.name == "group.skip":
@@ -63,8 +66,13 @@ class CompetingModel:
                 self._is_paused = step.name == "group.pause"
         self._leases.follow_sessions(step)
         leased = leased_events(connection, self._group)
+        held = Counter(each.member for each in self._leases.values() if not each.is_returned)
         for revision, lease in self._leases.expired(step, leased):
-            verdict, argument = ("later", 0) if lease.is_returned else ("nack", None)
+            is_new_suspect = held[lease.member] > 1 and revision not in self._suspects
+            if is_new_suspect and not lease.is_returned:
+                self._suspects.add(revision)
+            is_counted = not (lease.is_returned or is_new_suspect)
+            verdict, argument = ("nack", None) if is_counted else ("later", 0)
             self._apply_verdict(revision, verdict, argument, step)
         expect(f"the leased events of {self._group}", leased, sorted(self._leases))
         letters = group_reads.dead_letters(connection, self._group)
@@ -90,6 +98,9 @@ class CompetingModel:
         deliverable, delivered = self._deliverable(step.elapsed_ms), step.result[2]
         if len(delivered) > allowed:
             raise Violation(f"{self._group} delivered {delivered}, and its limits allow {allowed}")
+        has_suspect = not self._suspects.isdisjoint(revision for revision, _ in delivered)
+        if has_suspect and len(delivered) > 1:
+            raise Violation(f"{self._group} delivered a suspect among {delivered}")
         for revision, delivery in delivered:
             if revision not in deliverable:
                 raise Violation(f"{self._group} delivered {revision}, which is done or must wait")
@@ -100,7 +111,8 @@ class CompetingModel:
         view = competing.fetch_state(connection, self._group)
         assert view is not None, "it has just been fetched from"
         left = [revision for revision in deliverable if revision <= view.cursor]
-        if left and len(delivered) < allowed:
+        is_cut_short = has_suspect or (delivered and not self._suspects.isdisjoint(left))
+        if left and len(delivered) < allowed and not is_cut_short:
             raise Violation(f"{self._group} did not deliver {left}, which are due")
 
     def _settle(self, step: AppliedStep) -> None:

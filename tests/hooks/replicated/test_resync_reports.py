@@ -43,7 +43,7 @@ def test_a_resync_without_a_reset_gets_a_warning() -> None:
             assert not list(state_findings(await client.hooks.list()))
             for _ in range(2):
                 for name in TOTALS:
-                    await client.hooks.resync(name)
+                    await client.hooks.resync(name, force=True)
                 await cluster.sleep(3)
             assert {name: await client.get(name, int) for name in TOTALS} == TOTALS
             findings = list(state_findings(await client.hooks.list()))
@@ -63,7 +63,7 @@ def test_the_fake_cluster_reports_the_same_hooks(fake_cluster: FakeCluster) -> N
     client.put("a/1", 5)
     fake_cluster.run_hooks(*HOOKS)
     for name in [*TOTALS] * 2:
-        client.hooks.resync(name)
+        client.hooks.resync(name, force=True)
         fake_cluster.run_hooks(*HOOKS)
     assert {name: client.get(name, int) for name in TOTALS} == TOTALS
     assert [name for name in TOTALS if "resync_warning" in client.hooks.info(name)] == WRONG

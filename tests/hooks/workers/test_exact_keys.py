@@ -118,7 +118,7 @@ def test_without_on_reset_there_is_a_warning_or_a_report(caplog: pytest.LogCaptu
         await total.deploy(on_reset=False)
         await result(teams)
         await admin.put("sum", 0)
-        await admin.hooks.resync("total")
+        await admin.hooks.resync("total", force=True)
         assert "reads `old` but has no on_reset" in caplog.text
         assert await result(teams) == (2, None)
         total.is_down = True
@@ -131,7 +131,7 @@ def test_without_on_reset_there_is_a_warning_or_a_report(caplog: pytest.LogCaptu
         assert [await admin.hooks.dismiss("total") for _ in range(2)] == [True, False]
         await admin.request("group.seek", ["hook.total", "latest"])
         assert "skipped or repeated" in (await admin.hooks.info("total"))["problem"]
-        await admin.hooks.resync("total")
+        await admin.hooks.resync("total", force=True)
         assert "skipped or repeated" in (await admin.hooks.info("total"))["problem"]
 
     simulated()(scenario)()
@@ -150,7 +150,7 @@ def test_adding_on_reset_restarts_only_an_unfinished_pass(keys: int) -> None:
             assert await result(teams) == (keys, None)
         assert (await admin.hooks.info("total"))["key_progress"][0]["pass_number"] == 1
         await total.stop()
-        await admin.hooks.resync("total")
+        await admin.hooks.resync("total", force=True)
         await info_once(teams, lambda info: info["key_progress"][0]["listed"])
         await total.deploy()
         assert await result(teams) == (keys, None)

@@ -278,7 +278,7 @@ class Model:
 
     async def resync(self) -> None:
         for _ in range(self._random.randint(1, 3)):
-            await self._request("hook.resync", self._any_name())
+            await self._request("hook.resync", self._any_name(), True)
 
     async def pause(self) -> None:
         request = self._random.choice(["group.pause", "group.resume"])

@@ -48,8 +48,10 @@ def a_unique_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
     """A finished job still counts as a duplicate."""
     known = submitting._find_duplicate
 
-    def remember(apply: Apply, group_id: int, key: str | None, unique_ms: int | None) -> Any:
-        return known(apply, group_id, key, 1 << 40)
+    def remember(
+        apply: Apply, group_id: int, key: str | None, unique_ms: int | None, *name: Any
+    ) -> Any:
+        return known(apply, group_id, key, 1 << 40, *name)
 
     patch.setattr(submitting, "_find_duplicate", remember)
 

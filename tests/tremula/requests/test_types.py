@@ -28,6 +28,8 @@ UNANSWERED = {
     "hook.release",
     "hook.resync",
     "hook.dismiss",
+    "hook.retry",
+    "hook.give_up",
 }
 """Requests that cannot succeed here: they need a second node, or a certain kind of handler."""
 

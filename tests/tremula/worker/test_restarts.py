@@ -42,7 +42,7 @@ def hold(kind):
 def work(job):
     hold("job")
 
-@hook("NAME", name="NAME", timeout="30s")
+@hook("NAME", name="NAME", timeout="30s", max_attempts=4)
 def handle(context):
     hold("hook")
 """

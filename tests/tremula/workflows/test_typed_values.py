@@ -84,7 +84,7 @@ async def test_a_sync_run_is_typed_and_runs_each_step_once(endpoint: str) -> Non
         handle = await client.start_workflow(pay, Order("o", Decimal("1.10")), id="7")
         await client.txn([], [tremula.signal_workflow(pay, "7", "tip", Decimal("0.2"))])
         assert await handle.wait(timeout=LONG) == Order("7", Decimal("1.30"))
-        again = await client.start_workflow(pay, id="7", unique="1ms")
+        again = await client.start_workflow(pay, id="7", unique="1ms", if_exists="return")
         assert (again.id, again.is_new) == (handle.id, False)
         assert (await client.get("paid")).version == 1
         step = (await handle.timeline())["entries"][0]

@@ -4,8 +4,8 @@ The cap would remove the events that other workloads need. It is therefore set o
 state at the end of a run, with the log, the rules and the groups that the run left behind.
 
 The *cap* limits the number of events in the log. Unlike a retention rule, it also removes events
-that a *protected* group still needs, and reports that with a `CAPPED` event. Retention works in
-bounded steps (*slices*).
+of a disabled handler, whose group is *protected*, and reports that with a `CAPPED` event. Retention
+works in bounded steps (*slices*). `tests/simulation/month` checks the events that it must keep.
 """
 
 from contextlib import closing
@@ -17,13 +17,14 @@ from cluster.core.machine.machine import Machine
 from cluster.features.vetoes.operations import WITH_VERDICT, RuleCache
 from pubsub import log, retention
 from pubsub.consumer_groups.losses import loss_of
+from pubsub.group_state import group_settings
 from simulation.node.models import expect
 from simulation.violation import Violation
 from tremula.events.event import Event, RetentionCapData
 
 CAPPED: Final = "hooks.system.retention_capped"
 TOPIC: Final = "capped.unread"
-PROTECTED, UNPROTECTED = "capped.protected", "capped.unprotected"
+PROTECTED, UNPROTECTED = "hook.capped", "capped.unprotected"
 SLICES_MAX: Final = 10_000
 
 
@@ -33,9 +34,16 @@ def check_cap(original: Machine, random: Random) -> None:
         with connection.backup("main", original.connection, "main") as backup:
             backup.step()
         machine = Machine(connection)
+        rows: list[Any] = connection.execute("SELECT id FROM consumer_groups").fetchall()
+        for (group_id,) in rows:
+            settings = group_settings.load(connection, group_id)  # the run's groups keep nothing
+            group_settings.store(connection, group_id, settings._replace(protected=False))
         for group in (PROTECTED, UNPROTECTED):
             options = {"protected": group == PROTECTED}
             _apply(machine, "group.define", group, TOPIC, 1, "latest", 1, options)
+        policy = {"name": "capped", "pattern": TOPIC, "version": 1, "partitions": 1}
+        policy |= {"scope": "cluster", "type": "in_process"}
+        _apply(machine, "hook.register", "capped", [[policy, False, None]])
         _apply(machine, "retention.set", TOPIC, None, None)  # `--forever` does not stop the cap
         events_max, published = random.randint(2, 20), 0
         _apply(machine, "retention.cap", events_max)

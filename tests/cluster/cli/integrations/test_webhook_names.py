@@ -40,7 +40,8 @@ def test_every_command_accepts_the_name(tmp_path: Path) -> None:
             "webhook rotate acme", "webhook deliveries acme", "webhook recover acme --since 1h",
             f"webhook resend acme {revision}", "webhook enable acme", "hook info acme",
             "hook metrics acme", "hook history acme", "hook disable acme", "hook enable acme",
-            f"hook explain {revision} --handler acme", "dlq list acme", "webhook delete acme",
+            f"hook explain {revision} --handler acme", "dlq list acme",
+            "webhook delete acme --force",
         ):  # fmt: skip
             cluster(line)
         assert "unknown_webhook" in cluster("webhook show acme", code=1).err

@@ -244,7 +244,7 @@ def test_a_reply_is_repeated_after_the_cluster_has_deleted_it(live: LiveGateway)
 
 @pytest.mark.slow
 def test_an_incoming_webhook_refuses_another_body_with_the_same_key(live: LiveGateway) -> None:
-    """The header is not signed, so a new key does not make a replayed delivery new."""
+    """The same body with another key is another delivery."""
 
     def deliver(body: bytes, key: str) -> int:
         headers = signature(body), f"Idempotency-Key: {key}"
@@ -254,7 +254,7 @@ def test_an_incoming_webhook_refuses_another_body_with_the_same_key(live: LiveGa
     assert [deliver(*each) for each in deliveries] == [204, 204, 422, 204, 204, 422]
     events = live.api("GET", "/events?pattern=incoming.>").json["events"]
     events += live.api("GET", "/events?pattern=incoming").json["events"]
-    assert [event["data"]["payload"] for event in events] == ["1", "2"]
+    assert [event["data"]["payload"] for event in events] == ["1", "1", "2"]
 
 
 @pytest.mark.slow

@@ -70,6 +70,11 @@ def post(port: int, name: str, secret: str, body: bytes = b"{}", **headers: str)
         connection.close()
 
 
+def keyed(body: bytes) -> dict[str, str]:
+    """Return the header by which a sender marks its retries."""
+    return {"Idempotency-Key": body.decode()}
+
+
 async def sent(port: int, name: str, secret: str, body: bytes = b"{}", **headers: str) -> Response:
     """Call `post` in a thread."""
     return await trio.to_thread.run_sync(lambda: post(port, name, secret, body, **headers))
@@ -144,7 +149,7 @@ async def test_each_line_of_a_secret_file_is_a_valid_secret(tmp_path: Path) -> N
         responses: list[Response] = []
 
         async def ask() -> None:
-            responses.append(await sent(port, "asked", "one", b"n"))
+            responses.append(await sent(port, "asked", "one", b"n", **keyed(b"n")))
 
         async with trio.open_nursery() as nursery:
             for _ in range(8):
@@ -176,13 +181,15 @@ async def test_a_repeated_delivery_is_deduplicated_after_a_leader_kill(tmp_path:
         await serving(cluster, *ports)
         leader = await cluster.leader()
         for body in bodies():
-            assert await sent(ports[leader], "orders", "one", body) == (204, b"")
+            assert await sent(ports[leader], "orders", "one", body, **keyed(body)) == (204, b"")
         await cluster.kill(leader)
         for label in ports.keys() - {leader}:
             for body in (*bodies(), b"new"):
 
                 async def taken(body: bytes = body, label: str = label) -> bool:
-                    return (await sent(ports[label], "orders", "one", body))[0] == 204
+                    return (await sent(ports[label], "orders", "one", body, **keyed(body)))[
+                        0
+                    ] == 204
 
                 await until(taken, "a gateway that takes it")
         async with cluster.client(*(ports.keys() - {leader})) as client:

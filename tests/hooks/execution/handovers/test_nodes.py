@@ -107,7 +107,9 @@ def test_a_paused_node_keeps_the_order_of_timers_redrives_and_after() -> None:
                 )
         await trio.sleep(0.3)
         teams.cluster.freeze(follower(teams), 3)
-        await teams.admin.request("dlq.redrive", ["hook.h", [*teams.cluster.dead_letters("h")]])
+        await teams.admin.request(
+            "dlq.redrive", ["hook.h", [*teams.cluster.dead_letters("h")], True]
+        )
         await trio.sleep(2)
         await call_new_keys(teams)
         await teams.cluster.settle()

@@ -226,7 +226,7 @@ async def test_an_event_kills_at_most_five_workers_with_overlap(teams: Teams) ->
             self.kill(host)
             await trio.sleep_forever()
 
-    place = Poisoned(teams, overlap=True)
+    place = Poisoned(teams, overlap=True, max_attempts=4)
     for _ in range(6):
         await place.start()
     revision = await teams.admin.publish("work", 0, key="poison")

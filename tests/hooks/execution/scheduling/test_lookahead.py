@@ -98,7 +98,7 @@ def test_a_call_waits_only_for_its_own_key(kind: str, key: str | None) -> None:
         if kind == "event":
             await client.publish("work", 0, key=key)
         elif kind == "redrive":
-            await client.group("hook.work").redrive([dead])
+            await client.group("hook.work").redrive([dead], force=True)
         await cluster.sleep(0.3)
         assert not await is_served(client, key)
         assert not await is_served(client, "import99")

@@ -71,11 +71,12 @@ async def test_each_node_lists_the_reasons_of_all(autojump_clock: MockClock) -> 
         for node in nodes:
             (row,) = list_handlers(node.service, {})
             counts = {each["reason"]: each["keys"] for each in row["long_waits"]}
-            assert counts == {"retry": 8, "snooze": 1, "attempt": 1, "backlog": 1}
+            assert counts == {"stuck": 8, "snooze": 1, "attempt": 1, "backlog": 1}
             assert row["problem"] is None
             assert "/" not in str(row["long_waits"])
             finding = next(result_findings(row))
-            assert (finding.level, finding.remedy) == ("warning", f"cluster hook explain {first}")
+            assert finding.level == "warning"
+            assert f"cluster hook explain {first}" in str(finding.remedy)
         await trio.sleep(10)
         fleet.cluster.submitted.clear()
         await trio.sleep(65)
@@ -100,7 +101,7 @@ async def test_the_limit_that_stops_the_reader_is_named(autojump_clock: MockCloc
 async def test_an_outage_is_named(autojump_clock: MockClock) -> None:
     """The keys that keep retrying are counted separately."""
     async with running_fleet(**SMALL) as fleet:
-        fleet.add_handler("h", misbehaves, on_failure="block")
+        fleet.add_handler("h", misbehaves, retry_for="1h")
         (node,) = await fleet.start("a")
         for number in range(40):
             fleet.cluster.put(f"retry/{number}")
@@ -140,7 +141,7 @@ async def test_a_new_worker_reports_old_events_at_once(teams: Teams) -> None:
     async def fail(*_: object) -> Failed:
         return Failed("down")
 
-    token, blocking = await teams.token("shop", *SHOP), PACK | {"on_failure": "block"}
+    token, blocking = await teams.token("shop", *SHOP), PACK | {"retry_for": "1h"}
     worker = await teams.start(token, blocking, handle=fail)
     await teams.order("old")
     await teams.cluster.sleep(11)

@@ -42,6 +42,7 @@ REVIEWED = {
         "etcd/maintenance:alarm",
         "etcd/maintenance:move_leader",
         "locks/__init__:__aenter__",
+        "webhooks/incoming_events:publish_once",
     ),
     "it continues only if the write has changed nothing": (
         "routes/keys:delete",

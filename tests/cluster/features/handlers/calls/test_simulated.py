@@ -252,7 +252,7 @@ async def test_a_redrive_does_not_revive_a_cancelled_timer(
     await total(client, "a", add=5)
     await total(client, "b", add=5, then="cancel")
     await client.group("hook.desk").redrive(
-        [each["revision"] for each in await dead_letters(client)]
+        [each["revision"] for each in await dead_letters(client)], force=True
     )
     assert [await total(client, key) for key in "abc"] == [4, 5, 0]
     assert [timer.key for timer in (await client.timers("desk")).timers] == ["c"]
