@@ -115,10 +115,10 @@ class JobsModel:
         given: dict[str, Any] = (step.args[5] if len(step.args) > 5 else None) or {}
         options = {key: value for key, value in given.items() if value is not None}
         delay_ms = options.get("delay_ms", max(0, options.get("at_ms", 0) - step.wall_ms))
-        existing, if_exists = (
-            _unique_key_holder(queue, options, step.wall_ms),
-            options.get("if_exists", "return"),
-        )
+        if_exists = options.get("if_exists", "return")
+        existing = _unique_key_holder(queue, options, step.wall_ms, name)
+        if existing is None and if_exists in ("refuse", "replace", "cancel"):
+            existing = _unique_key_holder(queue, options, step.wall_ms, None)
         latest_ms = None
         if "debounce_ms" in options:
             if_exists, latest_ms = _debounce(existing, options, step.steady_ms)
@@ -399,11 +399,14 @@ class JobsModel:
         self._events.append((kind, job.queue.name, job.id))
 
 
-def _unique_key_holder(queue: ModelQueue, options: dict[str, Any], wall_ms: int) -> ModelJob | None:
-    """Find the job that has the unique key of a submission."""
+def _unique_key_holder(
+    queue: ModelQueue, options: dict[str, Any], wall_ms: int, name: str | None
+) -> ModelJob | None:
+    """Find the job that has the unique key of a submission, and its name if that is given."""
     if "unique_key" not in options:
         return None
     same = [j for j in queue.jobs.values() if j.options.get("unique_key") == options["unique_key"]]
+    same = [job for job in same if name in (None, job.name)]
     unfinished = [job for job in same if not job.is_finished]
     recent = [job for job in same if wall_ms < job.submitted_ms + options.get("unique_ms", 0)]
     return max(unfinished or recent, key=lambda job: job.id, default=None)

@@ -135,7 +135,7 @@ class Retention(Workload):
             raise Violation(f"removed events have reappeared: {sorted(reappeared)[:10]}")
         for follower in self.followers:
             follower.check(mine, kept)
-        check_cap(node.machine, self.random)
+        check_cap(node.machine, node.name, self.random)
 
     # --- retained events ---
 

@@ -28,7 +28,7 @@ PROTECTED, UNPROTECTED = "hook.capped", "capped.unprotected"
 SLICES_MAX: Final = 10_000
 
 
-def check_cap(original: Machine, random: Random) -> None:
+def check_cap(original: Machine, node: str, random: Random) -> None:
     """Cap a copy of a node's log so that two idle groups lose events, twice."""
     with closing(state.open_state(state.MEMORY)) as connection:
         with connection.backup("main", original.connection, "main") as backup:
@@ -43,7 +43,7 @@ def check_cap(original: Machine, random: Random) -> None:
             _apply(machine, "group.define", group, TOPIC, 1, "latest", 1, options)
         policy = {"name": "capped", "pattern": TOPIC, "version": 1, "partitions": 1}
         policy |= {"scope": "cluster", "type": "in_process"}
-        _apply(machine, "hook.register", "capped", [[policy, False, None]])
+        _apply(machine, "hook.register", node, [[policy, False, None]])
         _apply(machine, "retention.set", TOPIC, None, None)  # `--forever` does not stop the cap
         events_max, published = random.randint(2, 20), 0
         _apply(machine, "retention.cap", events_max)

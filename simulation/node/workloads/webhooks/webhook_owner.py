@@ -425,7 +425,7 @@ class Owner(LoopingClient[SharedState]):
                 raise Violation(f"resend {self._name} {revision} left the dead letter in place")
 
     async def _recover(self, client: TrioClient) -> None:
-        """Resend the dead letters since a random time, and check that exactly those are resent."""
+        """Resend the dead letters since a random time, except those that may be superseded."""
         dead_letters, before, is_certain = self._dead_letters(), self._revision, self._is_certain
         since_ms = self.random.choice([0, *(event.wall_ms for event in dead_letters.values())])
         response = await self.call("recover", client.webhooks.recover(self._name, since_ms))
@@ -438,8 +438,12 @@ class Owner(LoopingClient[SharedState]):
             if each.revision > before
         ]
         recovered = {event.data[RedriveData.REVISION] for event in redriven}
+        in_order = sorted(self.webhook.events.values(), key=lambda each: each.revision)
+        newest = {each.key: each.revision for each in in_order}
         for revision, event in dead_letters.items():
-            if event.wall_ms >= since_ms and revision not in recovered:
+            original = self.webhook.events[revision]
+            is_last = original.key is None or newest.get(original.key, 0) <= original.revision
+            if event.wall_ms >= since_ms and revision not in recovered and is_last:
                 raise Violation(f"recover {self._name} left dead letter {revision} in place")
             if event.wall_ms < since_ms and revision in recovered and is_certain:
                 raise Violation(f"recover {self._name} sent the older dead letter {revision}")

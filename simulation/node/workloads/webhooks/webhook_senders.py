@@ -66,7 +66,7 @@ def headers_of(kind: str, secret: str, number: int, now_s: int, body: bytes) -> 
             signed = b64encode(mac(f"msg_{number}.{now_s}.", b64decode(secret[6:]))).decode()
             own = {"webhook-id": f"msg_{number}", "webhook-timestamp": str(now_s)}
             return {"webhook-signature": f"v1,{signed}", **own}
-    return {"x-signature-256": mac().hex()}
+    return {"x-signature-256": mac().hex(), "idempotency-key": str(number)}
 
 
 def _private(secret: str) -> Ed25519PrivateKey:

@@ -172,7 +172,7 @@ async def test_only_an_idempotency_key_merges_requests_of_an_hmac_sender(
     """A door is opened, closed and opened."""
     async with sender_of("hmac", tmp_path) as sender:
         for number, state in enumerate(("open", "closed", "open")):
-            headers = {"idempotency-key": keys[number]} if keys else {}
+            headers = {"idempotency-key": keys[number : number + 1]}
             assert (await sender.post(f'{{"door": "{state}"}}', headers)).status_code == 204
         assert len(await sender.events()) == count
 
