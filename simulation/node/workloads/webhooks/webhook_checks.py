@@ -20,6 +20,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, Final
 
+from pubsub.group_state.failed_changes import SUPERSEDED_ERROR
 from simulation.node.workloads.committed import CommittedEntry
 from simulation.node.workloads.webhooks.webhook_model import (
     Version,
@@ -253,8 +254,17 @@ def _check_final_failures(webhook: Webhook, attempts: list[ReceivedRequest]) -> 
         outcome = event.data[FailedData.VERDICT]
         if position not in wanted and "does not match the current pattern" in error:
             continue
+        if error == SUPERSEDED_ERROR and _is_overtaken(webhook, position):
+            continue
         if (position, number) not in last or outcome != verdict:
             raise Violation(f"{webhook.name} gave up {position} at attempt {number}: {error}")
+
+
+def _is_overtaken(webhook: Webhook, position: int) -> bool:
+    """Return whether an event is redriven, and its key has got a later one before that."""
+    own = webhook.events[position]
+    earlier = (event for at, event in webhook.events.items() if at < position)
+    return any(each.key == own.key and each.revision > own.revision for each in earlier)
 
 
 def check_disabling(receiver: Receiver, receivers: Iterable[Receiver]) -> None:
