@@ -125,9 +125,6 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
         assert machine.connection.execute("SELECT losses FROM worker_losses").get == 1
     if machine.entry_version >= 15:
         check_hazard_and_conflict_queue(machine)
-    if machine.entry_version >= 17:
-        assert machine.connection.execute("SELECT count(*) FROM run_inputs").get == 3
-        assert machine.connection.execute("SELECT count(*) FROM group_dismissals").get == 1
     storage.close()
     raft_log.close()
     directory.close()
@@ -143,7 +140,8 @@ def check_hazard_and_conflict_queue(machine: Machine) -> None:
     assert machine.connection.execute("SELECT count(*) FROM conflict_queues").get == 1
     if machine.entry_version >= 16:
         assert machine.connection.execute("SELECT member FROM job_suspicions").get == "silent"
-        assert machine.connection.execute("SELECT count(*) FROM job_retention").get == 1
+        kept = 2 if machine.entry_version >= 17 else 1  # the dead run, by its default `keep`
+        assert machine.connection.execute("SELECT count(*) FROM job_retention").get == kept
         assert job_retention.load_budget(machine.connection).bytes_max == 2**20
         assert machine.connection.execute("SELECT end_revision > 0 FROM job_outputs").get == 1
         assert machine.connection.execute("SELECT key FROM access_ticket_keys").get == "42"
@@ -161,13 +159,16 @@ def check_chain_and_older_job(machine: Machine, events: list[Event]) -> None:
 
 
 def check_runs(machine: Machine) -> None:
-    """Format 11 has a suspended workflow run."""
+    """Format 11 has a suspended workflow run, and 17 the digests of inputs and a dismissal."""
     execute = machine.connection.execute
     query = "SELECT kind, state, result FROM workflow_entries ORDER BY run, number"
     entries = execute(query).fetchall()
     if machine.entry_version < 11:
         assert entries == []
         return
+    if machine.entry_version >= 17:
+        assert execute("SELECT count(*) FROM run_inputs").get == 2
+        assert execute("SELECT count(*) FROM group_dismissals").get == 1
     if machine.entry_version >= 16:
         assert [entries.pop() for _ in range(3)] == [("step", "completed", "0")] * 3  # a third run
         assert execute("SELECT number, swallowed_at FROM workflow_cleanups").get == [

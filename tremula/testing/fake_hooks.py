@@ -166,7 +166,7 @@ class FakeHooks:
             CALL: lambda *args: self._call(HookCallArguments(*args), None),
             IDEMPOTENT: self._call_once,
             "timers.list": self._list_timers,
-            "hook.resync": lambda name: self._find_on_keys(name).resync(),
+            "hook.resync": self._resync,
             "hook.dismiss": self._dismiss,
             "hooks.info": self._info,
         }
@@ -297,6 +297,13 @@ class FakeHooks:
         if self._find(name).policy.keys is None:
             raise Rejected("malformed", f'handler: "{name}" is not a hook on keys')
         return self.handlers[name]
+
+    def _resync(self, name: str, force: bool | None = None) -> None:
+        handler = self._find_on_keys(name)
+        if handler.feed.reads_old and handler.policy.on_reset is None and not force:
+            detail = f'"{name}" reads previous values and has no on_reset, so it would count twice'
+            raise Rejected("needs_force", detail)
+        handler.resync()
 
     def _dismiss(self, name: str) -> bool:
         feed = self._find_on_keys(name).feed

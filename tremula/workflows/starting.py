@@ -18,6 +18,7 @@ from tremula.jobs.options import JobOptions
 from tremula.jobs.payloads import encode_payload
 from tremula.jobs.retention import with_window
 from tremula.values import typed_json
+from tremula.workflows.stable_input import with_sorted_sets
 from tremula.workflows.targets import (
     Definition,
     Target,
@@ -159,9 +160,11 @@ def encode_input(definition: Definition | None, input: object) -> object:
     if isinstance(input, bytes) or typed_json.is_json(input):
         return input
     if definition is None or definition.parameter is None:
-        return typed_json.encode_as_own_type(input, tolerated=typed_json.Severity.CONVERTED)
-    hint = typed_json.annotation(definition.function, definition.parameter.name)
-    return typed_json.encode_as(input, hint, typed_json.Severity.CONVERTED)
+        data = typed_json.encode_as_own_type(input, tolerated=typed_json.Severity.CONVERTED)
+    else:
+        hint = typed_json.annotation(definition.function, definition.parameter.name)
+        data = typed_json.encode_as(input, hint, typed_json.Severity.CONVERTED)
+    return with_sorted_sets(data, input)
 
 
 def signal_workflow(

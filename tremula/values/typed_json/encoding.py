@@ -88,8 +88,6 @@ def _simplify(value: Any, exact_times: bool) -> Any:
     if dataclasses.is_dataclass(type(value)):
         refuse_effect(value)
         return fields_of(value)
-    if isinstance(value, set | frozenset):
-        return models.in_stable_order(value)
     if isinstance(value, COLLECTIONS):
         return list(value)
     if isinstance(value, Mapping):

@@ -10,7 +10,7 @@ the zone of a time, which is stored as a suffix like "[Europe/Paris]", and the d
 
 import json
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import datetime, time
@@ -38,26 +38,19 @@ _MOMENTS: Final[dict[str, type[datetime] | type[time]]] = {"datetime": datetime,
 
 def dump(model: Any, exact_times: bool) -> Any:
     data = model.model_dump(mode="json", by_alias=True, round_trip=True)
-    if exact_times or schema_of(type(model)).has_sets:
-        return _amend(exact_times, data, model.model_dump(by_alias=True, round_trip=True))
+    if exact_times:
+        return _add_suffixes(data, model.model_dump(by_alias=True, round_trip=True))
     return data
 
 
-def in_stable_order(members: Iterable[Any]) -> list[Any]:
-    """Sort a set, whose order differs between processes, so that equal inputs have one digest."""
-    return sorted(members, key=lambda each: (len(text := repr(each)), text))
-
-
-def _amend(exact_times: bool, data: Any, original: Any) -> Any:
-    """Sort sets, and give times the exact notation. `original` is `data` before it became JSON."""
-    if exact_times and isinstance(data, str) and isinstance(original, datetime | time):
+def _add_suffixes(data: Any, original: Any) -> Any:
+    """Write times in the exact notation. `original` is `data` before its conversion to JSON."""
+    if isinstance(data, str) and isinstance(original, datetime | time):
         return times.with_suffixes(original) or data
     if isinstance(data, list) and isinstance(original, list | tuple | deque):
-        return list(map(partial(_amend, exact_times), data, original, strict=False))
-    if isinstance(data, list) and isinstance(original, set | frozenset):
-        return in_stable_order(data)
+        return list(map(_add_suffixes, data, original, strict=False))
     if isinstance(data, dict) and isinstance(original, dict) and len(data) == len(original):
-        values = map(partial(_amend, exact_times), data.values(), original.values(), strict=True)
+        values = map(_add_suffixes, data.values(), original.values(), strict=True)
         return dict(zip(data, values, strict=True))
     return data
 

@@ -255,10 +255,6 @@ class ClassSchema:
         return {each.name for each in fields if (each.name,) not in each.read_from}
 
     @cached_property
-    def has_sets(self) -> bool:
-        return any(node["type"] in ("set", "frozenset") for node in self._nodes)
-
-    @cached_property
     def reads_in_place(self) -> bool:
         """Whether a read calls no function and has no type that can move an object."""
         return self._inherits("model_validate_json", "model_validate") and not any(
