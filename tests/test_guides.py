@@ -49,6 +49,10 @@ GUIDES = {page.stem: page.read_text() for page in sorted((ROOT / "docs/guides").
 RELEASED = {
     f"released-{Path(path).stem}": text for path, text in released_pages("docs/guides").items()
 }
+# The changelog's step for a hook that relies on dead letters.
+RELEASED["released-hook-failures"] = RELEASED["released-hook-failures"].replace(
+    '@hook("parcels.packed")', '@hook("parcels.packed", max_attempts=4)'
+)
 PAGES = {**GUIDES, **RELEASED, "tutorial": (ROOT / "docs/tutorial.md").read_text()}
 PACKAGES = ("tremula", "cluster", "hooks", "pubsub", "simulation")
 READS = re.compile(

@@ -68,7 +68,7 @@ def test_a_previous_value_that_does_not_fit_is_logged(
     hooks = fake_cluster.client.hooks
     assert "unknown `old`" in hooks.info("mirror")["key_progress"][0]["needs_resync"]
     assert [hooks.dismiss("mirror"), hooks.dismiss("mirror")] == [True, False]
-    hooks.resync("mirror")
+    hooks.resync("mirror", force=True)
     assert "has no on_reset" in caplog.text
 
 
@@ -131,9 +131,9 @@ def test_a_deploy_changes_on_reset_during_a_pass(fake_cluster: FakeCluster) -> N
 
     fake_cluster.client.put("a/1", 5)
     deploy_total(fake_cluster)
-    hooks.resync("total")
+    hooks.resync("total", force=True)
     assert deploy_total(fake_cluster, on_reset=clear) == 5
-    hooks.resync("total")
+    hooks.resync("total", force=True)
     assert deploy_total(fake_cluster) == 10
     assert "on_reset was removed" in hooks.info("total")["key_progress"][0]["needs_resync"]
     assert deploy_total(fake_cluster, on_reset=clear) == 10
