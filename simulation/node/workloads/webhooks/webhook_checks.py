@@ -140,6 +140,9 @@ def _check_order(webhook: Webhook, attempts: list[ReceivedRequest]) -> None:
         if request.is_accepted or _ends_attempts(webhook, request):
             for position in request.positions:
                 settled[position] = min(request.ended, settled.get(position, math.inf))
+    for event in webhook.status_events_of("hooks.hook.failed"):
+        if event.data[FailedData.ERROR] == SUPERSEDED_ERROR:  # it is abandoned without a request
+            settled.setdefault(event.data[FailedData.REVISION], 0)
     queues: defaultdict[str | None, list[int]] = defaultdict(list)
     for position, event in webhook.expected_events().items():
         queues[_order_key(webhook, event)].append(position)
